@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from aioelect._claim import clock, states
 from aioelect._claim.body import Body, current_task
-from aioelect._claim.loop import is_cancelled, running_loop, spawn, ticker, wait_shielded
+from aioelect._claim.loop import is_cancelled, spawn, ticker, wait_shielded
 from aioelect._claim.loss import loss, taken_without_block
 from aioelect._claim.queue import names
 from aioelect._claim.releasing import Release, as_store_error, release_with_retries
@@ -49,7 +49,7 @@ class Keeper:
     """Renews and releases one term and stops its work, from the first unusual event to the end."""
 
     def __init__(self, term: Term) -> None:
-        renewals = term._renewals
+        renewals = self._renewals = term._renewals
         self.timing = renewals.timing
         self.info = term.info
         self.cause: StoreError | None = None
@@ -63,7 +63,6 @@ class Keeper:
         self._session = term._session
         self._claim = term._claim
         self._began = term._began
-        self._store = renewals.store
         self._release: Release = renewals.store.release
         self._observers = term._session.observers
         self._auto_renew = self._in_block = renewals.auto_renew
@@ -84,10 +83,10 @@ class Keeper:
         self.state: states.State = states.Held(term._sent_at, term._renew_at, term._leads_until, term._valid_until)
         if term._released_at is not None:  # `BaseLock.__aexit__` has sent the release already
             self.state = states.Releasing()
-            closing = self._begin_closing()
+            self._closing = self._loop.create_future()
             if term._end_reason is not None:
                 self.end_reason, self.outcome = term._end_reason, ReleaseOutcome.RELEASED
-                closing.set_result(self.outcome)
+                self._closing.set_result(self.outcome)
         elif self._auto_renew:
             self._ticker.schedule(self, states.wake_at(self.state), self.timing.tick)
 
@@ -140,7 +139,6 @@ class Keeper:
         closing = self._closing
         if closing is None or (closing.done() and self.outcome is ReleaseOutcome.UNKNOWN):
             closing = self._begin_closing()
-            self._close_detached()
         if part or not self._bodies:
             await wait_shielded(closing)
         else:  # the work may be waiting for this task, so let a cancellation out at once; the release goes on
@@ -201,7 +199,6 @@ class Keeper:
         if self._closing is None:
             self._feed(states.Dropped(clock.now()))
             self._begin_closing()
-            self._close_detached()
 
     # -- the work
 
@@ -250,12 +247,6 @@ class Keeper:
             if closing is None or closing.done():
                 self._releasing = ()  # a child that called `release()` and went on ends with the body
                 closing = self._begin_closing()
-                quiet = not (self._stopped or self._children or self._bodies or is_cancelled())
-                if quiet and isinstance(self.state, states.Held):
-                    cancelled = await self._close_here()
-                    continue
-                # Detached also after a loss: an outer cancellation of the same instant gets time to arrive.
-                self._close_detached()
             try:
                 await wait_shielded(closing)
             except asyncio.CancelledError as exc:
@@ -278,34 +269,20 @@ class Keeper:
             raise release
 
     def _begin_closing(self) -> asyncio.Future[ReleaseOutcome]:
-        if self._closing is not None:  # a repeated release gets the full time again
-            self._release_until = None
+        self._release_until = None  # a repeated release gets the full time again
         self._closing = self._loop.create_future()
+        self._close_detached()
         return self._closing
 
     def _close_detached(self) -> None:
-        spawn(self._close_here(), f"release of {self.info.name}").add_done_callback(self._close_if_cancelled)
+        # In its own task also after a loss: an outer cancellation of the same instant gets time to arrive.
+        spawn(self._close(), f"release of {self.info.name}").add_done_callback(self._close_if_interrupted)
 
-    def _close_if_cancelled(self, release: asyncio.Task[asyncio.CancelledError | None]) -> None:
-        if release.cancelled():  # before it started, as by `asyncio.run` at its end
-            self._close_detached()
-
-    async def _close_here(self) -> asyncio.CancelledError | None:
-        """Call `_close()` in the current task, which saves turns of the event loop.
-
-        If it is cancelled, for example by `asyncio.run`, go on in a new task and return the cancellation.
-        """
+    def _close_if_interrupted(self, release: asyncio.Task[None]) -> None:
         try:
-            await self._close()
-        except BaseException as exc:
-            if not isinstance(exc, Exception) and running_loop() is self._loop:
-                if self._release_until is not None:
-                    self.release_error = _NOT_AWAITED
-                self._close_detached()
-            if isinstance(exc, asyncio.CancelledError):
-                return exc
-            raise
-        return None
+            release.result()
+        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):  # as when `asyncio.run` ends
+            self._close_detached()
 
     async def _run_child(self, function: Callable[..., Awaitable[object]], args: tuple[object, ...]) -> None:
         if self._stopped:
@@ -386,16 +363,12 @@ class Keeper:
                     self._observers(RenewalRecovered(self.info, before.failures, now - before.since))
 
     async def _renew_once(self, limit: float) -> StoreError | None:
-        sent_at = clock.now()
-        limit = min(limit, states.life_left(self.state, sent_at))
+        now = clock.now()
+        limit = min(limit, states.life_left(self.state, now))
         if limit <= 0:  # the process was suspended or blocked since the renewal fell due
-            self._feed(states.Tick(sent_at))
+            self._feed(states.Tick(now))
             return None
-        answer: object
-        try:
-            answer = await self._store.renew(self._claim, limit=limit)
-        except Exception as exc:  # noqa: BLE001 - any error counts as no answer: the renew deadline decides
-            answer = exc
+        sent_at, (answer,) = await self._renewals.send([self._claim], limit)
         return self.apply_renewal(answer, sent_at)
 
     def _repeat_if_cancelled(self, renewal: asyncio.Task[StoreError | None]) -> None:
@@ -465,6 +438,7 @@ class Keeper:
             self._release_until = self._loop.time() + RELEASE_LIMIT
         at = self._began + self.timing.min_hold
         attempt = release_with_retries(self._release, self._claim, self._release_until, self.release_error, at=at)
+        self.release_error = _NOT_AWAITED  # for the next attempt, if this one is interrupted
         self.outcome, self._subscribers_told, self.release_error, self.taken_by = await attempt
         if self.release_error is not None:
             self._observers(StoreFailed(self.info.name, "release", reason_of(self.release_error)))

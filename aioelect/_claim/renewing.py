@@ -1,12 +1,12 @@
 """`Renewals`: renews locks in the background, together with others of the same store and timing.
 
 Locks that are due at about the same time share a round trip. If a renewal is not confirmed, the term's `Keeper` takes
-over (see `keeping.py`). Electors and locks that were taken with `acquire()` have one from the start, which renews them.
+over (see `keeping.py`). Electors and locks that were taken with `acquire()` have one from the start. It decides when
+to renew, and sends the request through `Renewals.send`, too.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import takewhile
@@ -17,7 +17,7 @@ from aioelect._claim.loop import spawn, ticker
 from aioelect._claim.queue import gate, names
 from aioelect._claim.timing import Timing
 from aioelect.facts import LoopLag, RenewalConfirmed
-from aioelect.store import Renewed, Store
+from aioelect.store import Claim, Renewed, Store
 
 if TYPE_CHECKING:
     from aioelect._claim.term import Term
@@ -39,6 +39,7 @@ class Renewals:
         self.timing = timing
         # A set of terms, in the order in which they are due. Remove a term to stop renewing it.
         self.held: dict[Term, None] = {}
+        self._in_flight: set[Term] = set()  # their renewal has no answer yet
         self.names = names()
         self.gate = gate()
         self._ticker = ticker()
@@ -62,16 +63,15 @@ class Renewals:
                 if now >= term._leads_until:  # too late: the process was suspended or blocked
                     term._ensure_keeper().on_tick(now)
                     continue
-                # Skip a term whose last renewal is still in flight. That happens only with a very short interval.
-                if term._asked_at == term._sent_at:
-                    term._asked_at = now
+                if term not in self._in_flight:  # a very short interval may be over before the answer comes
                     due.append(term)
                 term._renew_at = next_at
                 self.held[term] = self.held.pop(term)  # to the end, behind the terms that are due earlier
             batches = [due] if due and self._renew_all is not None else [[term] for term in due]
             for terms in batches:
-                renewal = spawn(self._renew(terms, now), f"renewal of {len(terms)} claims")
-                renewal.add_done_callback(partial(_repeat_if_cancelled, terms))
+                renewal = spawn(self._renew(terms), f"renewal of {len(terms)} claims")
+                renewal.add_done_callback(partial(self._renewal_over, terms))
+                self._in_flight.update(terms)
         finally:  # also after Ctrl-C, since the loop may run again
             self._wake_at(next((term._renew_at for term in self.held), _NEVER))
 
@@ -84,7 +84,7 @@ class Renewals:
         self._wakes_at = instant
         self._ticker.schedule(self, instant, self.timing.tick)
 
-    async def _renew(self, due: list[Term], sent_at: float) -> None:
+    async def _renew(self, due: list[Term]) -> None:
         terms: list[Term] = []
         for term in due:
             if term.leads_for():
@@ -94,15 +94,7 @@ class Renewals:
         if not terms:
             return
         limit = min(self.timing.response_limit, *(term.leads_for() for term in terms))
-        claims = [term._claim for term in terms]
-        answers: Sequence[object]
-        try:
-            if self._renew_all is not None and len(claims) > 1:
-                answers = await self._renew_all(claims, limit=limit)
-            else:
-                answers = [await self.store.renew(claims[0], limit=limit)]
-        except Exception as exc:  # noqa: BLE001 - `Keeper.apply_renewal` handles it
-            answers = [exc] * len(terms)
+        sent_at, answers = await self.send([term._claim for term in terms], limit)
         for term, answer in zip(terms, answers, strict=True):
             left = term.leads_for()
             if term in self.held and type(answer) is Renewed and left:
@@ -115,9 +107,15 @@ class Renewals:
             elif term._released_at is None and term._end_reason is None:
                 term._ensure_keeper().apply_renewal(answer, sent_at)
 
+    def _renewal_over(self, terms: list[Term], _: object) -> None:
+        self._in_flight.difference_update(terms)
 
-def _repeat_if_cancelled(terms: list[Term], renewal: asyncio.Task[None]) -> None:
-    """Let terms be renewed again if somebody has cancelled the task, as by `asyncio.all_tasks()`."""
-    if renewal.cancelled():
-        for term in terms:
-            term._asked_at = term._sent_at
+    async def send(self, claims: list[Claim], limit: float) -> tuple[float, Sequence[object]]:
+        """Renew claims. Return the time from which their new deadlines count, and an answer or an error for each."""
+        sent_at = clock.now()
+        try:
+            if self._renew_all is not None and len(claims) > 1:
+                return sent_at, await self._renew_all(claims, limit=limit)
+            return sent_at, [await self.store.renew(claims[0], limit=limit)]
+        except Exception as exc:  # noqa: BLE001 - any error counts as no answer: the renew deadline decides
+            return sent_at, [exc] * len(claims)
