@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Self, TypeVar, Unpack
 
 from aioelect._claim.body import Guard
 from aioelect._claim.keeping import Keeper
-from aioelect._claim.names import check_weight, pack_info
 from aioelect._claim.session import Options, registry_of
 from aioelect._claim.term import Term, check_function
 from aioelect._claim.timing import Duration
@@ -19,9 +18,9 @@ from aioelect._leadership.background import Participant
 from aioelect._leadership.candidacy import Candidacy, Work, run_work
 from aioelect._leadership.fitness import Fitness, Ready
 from aioelect._leadership.following import Following, Leader, LeaderEvent
-from aioelect._leadership.role import RoleStore, StepDownHook
+from aioelect._leadership.role import RoleStore, StepDownHook, stand_of
 from aioelect._stores.opening import open_session
-from aioelect._stores.registry import Registry, Stand
+from aioelect._stores.registry import Registry
 from aioelect.facts import CandidacyBegan, CandidacyOver, WorkReturned
 
 if TYPE_CHECKING:
@@ -89,8 +88,7 @@ class Elector(Participant[Candidacy]):
             from aioelect._leadership.stall import StallGuard  # noqa: PLC0415 - few want it
 
             tell.add(StallGuard(on_stall, tell))
-        timing = self._session.timing
-        stand = Stand(check_weight(weight), pack_info(info), timing.candidate_ttl, timing.weight_head_start)
+        stand = stand_of(weight, info, self._session.timing)
         store = self._session.store
         registry: Registry | None = getattr(store, "registry", None)
         for what, wanted in (("weight", weight), ("info", info), ("before_step_down", before_step_down)):

@@ -21,7 +21,9 @@ from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histo
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from aioelect._claim.measures import (
+from aioelect._errors import ConfigurationError
+from aioelect.facts import EndReason, Fact, Observer
+from aioelect.facts._measures import (
     FIRST_VALUES,
     INSTRUMENTS,
     LEADS,
@@ -33,8 +35,6 @@ from aioelect._claim.measures import (
     limited_label,
     measures,
 )
-from aioelect._errors import ConfigurationError
-from aioelect.facts import EndReason, Fact, Observer
 
 __all__ = ["Metrics", "MultiProcessCollector", "default"]
 

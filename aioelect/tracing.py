@@ -11,7 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from aioelect import facts
-from aioelect._claim.measures import (
+from aioelect._errors import ConfigurationError
+from aioelect.facts._measures import (
     FIRST_VALUES,
     INSTRUMENTS,
     LEADS,
@@ -22,7 +23,6 @@ from aioelect._claim.measures import (
     limited_label,
     measures,
 )
-from aioelect._errors import ConfigurationError
 
 try:
     from opentelemetry import metrics, trace

@@ -1,4 +1,4 @@
-"""What belongs to one event loop: open resources, background tasks, and one timer for all claims.
+"""What belongs to one event loop: background tasks, and one timer for all claims.
 
 Background work can't use an anyio scope of the caller's task, since pytest fixtures, aiohttp's AppRunner and arq leave
 the `async with` block in another task. So it runs in separate tasks, which this module keeps alive until they finish.
@@ -6,26 +6,20 @@ the `async with` block in another task. So it runs in separate tasks, which this
 Event-loop timers stand still while the machine is suspended. So due times are measured by `clock`, and the first tick
 after a suspend finds everything that fell due meanwhile. Claims that are due at the same time are renewed in one turn
 of the loop, so that their requests share a write. Those that are due a moment later may go along.
-
-After a fork, the child uses none of its parent's resources. The two processes share the sockets and, on Linux, even the
-registrations in the selector.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
-import contextlib
 import heapq
 import itertools
-import sys
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
 
-from aioelect._claim import clock, process
+from aioelect._claim import clock
 from aioelect._claim.timing import BATCH_SHARE
 
 T = TypeVar("T")
@@ -54,23 +48,6 @@ def is_cancelled() -> bool:
     """Return True if the current task was cancelled, even if it hasn't seen the CancelledError yet."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
-
-
-class WorkTask(asyncio.Task[T]):
-    """A background task for work of the user, in which `cancelling()` counts only cancellations from outside.
-
-    On Python 3.11 and 3.12, an `asyncio.TaskGroup` whose child fails while the group waits for its children cancels its
-    task, and never calls `uncancel()` (CPython gh-116720). That would look as if the user had cancelled the work.
-    """
-
-    if sys.version_info < (3, 13):
-
-        def cancel(self, msg: object = None) -> bool:
-            """Cancel the task. Don't count it if a task group does so while it waits at its end."""
-            done, caller = super().cancel(msg), sys._getframe(1)
-            if caller.f_code is asyncio.TaskGroup._on_task_done.__code__ and caller.f_locals["self"]._exiting:
-                self.uncancel()
-            return done
 
 
 def spawn(
@@ -118,46 +95,6 @@ async def wait_for_releases(limit: float) -> None:
         await asyncio.wait(pending, timeout=limit)
 
 
-# If a loop is closed without `aclose`, its tasks never run again, and its sockets stay open. When these are collected,
-# asyncio and the client libraries warn about each. But users need not call `aclose` (P15), so the next two functions
-# discard them silently. They use private attributes of asyncio: if one is missing, only the warnings come back.
-
-
-def discard_task(task: asyncio.Task[T]) -> None:
-    """Discard a task whose loop will never run again, without a warning."""
-    with contextlib.suppress(Exception):
-        task._log_destroy_pending = False  # type: ignore[attr-defined]
-        coroutine = task.get_coro()
-        if coroutine is not None:
-            coroutine.close()
-
-
-def close_dead_socket(transport: object) -> None:
-    """Close the socket of a transport whose loop will never run again."""
-    while transport is not None:
-        with contextlib.suppress(Exception):
-            sock = getattr(transport, "_sock", None)
-            if sock is not None:
-                sock.close()
-                transport._sock = None  # type: ignore[attr-defined]
-            transport._closed = transport._closing = True  # type: ignore[attr-defined]
-        # A TLS transport wraps another transport.
-        transport = getattr(getattr(transport, "_ssl_protocol", None), "_transport", None)
-
-
-class Resource(Protocol):
-    """Something to close while its event loop runs, or to abandon once the loop has ended."""
-
-    async def aclose(self) -> None:
-        """Close everything."""
-
-    def abandon(self) -> None:
-        """Discard everything without warnings: the loop will never run again."""
-
-
-R = TypeVar("R", bound=Resource)
-
-
 class LoopLocal(Generic[T]):
     """Holds one object per event loop, made on first use. For objects that need no closing."""
 
@@ -175,55 +112,6 @@ class LoopLocal(Generic[T]):
                     self._of.pop(other, None)
             found = self._of[loop] = self._make(loop)
         return found
-
-
-class LoopResources(Generic[R]):
-    """Holds the open resources of each event loop, by key."""
-
-    def __init__(self) -> None:
-        self._pid = process.pid
-        self._loops: dict[asyncio.AbstractEventLoop, dict[Hashable, R]] = {}
-        self._inherited: list[object] = []
-
-    def get(self, key: Hashable, make: Callable[[], R]) -> R:
-        """Return the resource for `key` in the running loop. Make it if there is none."""
-        here = self._of(asyncio.get_running_loop())
-        if key not in here:
-            here[key] = make()
-        return here[key]
-
-    async def close(self, key: Hashable) -> None:
-        """Close the resource for `key` in the running loop, if there is one."""
-        resource = self._of(asyncio.get_running_loop()).pop(key, None)
-        if resource is not None:
-            await resource.aclose()
-
-    def _of(self, loop: asyncio.AbstractEventLoop) -> dict[Hashable, R]:
-        loops = self._own()
-        if loop not in loops:
-            self._forget(lambda other: other.is_closed())
-            if not loops:
-                atexit.unregister(self._at_exit)
-                atexit.register(self._at_exit)
-            loops[loop] = {}
-        return loops[loop]
-
-    def _forget(self, ended: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
-        loops = self._own()
-        for loop in filter(ended, list(loops)):  # a copy, since other threads may add their loops
-            for resource in loops.pop(loop, {}).values():
-                resource.abandon()
-
-    def _own(self) -> dict[asyncio.AbstractEventLoop, dict[Hashable, R]]:
-        process.watch()
-        if self._pid != process.pid:
-            # Kept for ever: if the parent's connections were collected here, that would disturb the parent.
-            self._inherited.append(self._loops)
-            self._pid, self._loops = process.pid, {}
-        return self._loops
-
-    def _at_exit(self) -> None:
-        self._forget(lambda loop: not loop.is_running())
 
 
 class Due(Protocol):

@@ -22,7 +22,6 @@ from aioelect._claim.body import scope_class
 from aioelect._claim.loop import LoopLocal
 from aioelect._claim.loss import waits_for_itself
 from aioelect._claim.names import check_identity, check_name
-from aioelect._claim.observers import Observers
 from aioelect._claim.queue import AT_ONCE
 from aioelect._claim.renewing import Renewals
 from aioelect._claim.term import Term, check_function
@@ -30,6 +29,7 @@ from aioelect._claim.timing import Duration, Timing
 from aioelect._claim.tokens import TokenSource
 from aioelect._errors import ConfigurationError
 from aioelect.facts import Declared, Observer, TermBegan
+from aioelect.facts._observers import Observers
 from aioelect.store import Claim, Granted, Holder, Refused, Store
 
 if TYPE_CHECKING:

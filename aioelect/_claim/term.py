@@ -18,10 +18,10 @@ from aioelect._claim import clock, process
 from aioelect._claim.loop import running_loop
 from aioelect._claim.loss import ended, wrong_loop
 from aioelect._claim.names import check_identity, check_key
-from aioelect._claim.observers import remember_token
 from aioelect._claim.timing import MAX_TTL, Duration, seconds
 from aioelect._errors import ConfigurationError, NotHeld
 from aioelect.facts import EndReason, ReleaseOutcome, TermInfo
+from aioelect.facts._observers import remember_token
 from aioelect.store import Claim
 
 if TYPE_CHECKING:

@@ -171,16 +171,6 @@ class Timing:
         poll = self.poll_limit(notices) * (1.0 if notices else 0.9 + 0.2 * chance)
         return poll if remaining is None else min(poll, max(0.0, remaining) + EXPIRY_LAG * (1 + chance / 2))
 
-    @property
-    def candidate_ttl(self) -> float:
-        """How long a candidate stays listed after a failed try: twice its longest sleep, so only dead ones drop out."""
-        return 2 * self.poll_limit(notices=True)
-
-    @property
-    def weight_head_start(self) -> float:
-        """How long a candidate lets one with a higher weight go first: long enough even if that one polls."""
-        return 1.25 * self.poll_limit(notices=False)
-
     def wakeup_delay(self, chance: float) -> float:
         """Return a short random delay after a release, so that the waiting processes don't all ask at once."""
         return 0.001 * chance

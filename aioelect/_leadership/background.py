@@ -9,10 +9,11 @@ from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Generic, Protocol, TypeVar
 
 from aioelect import facts
-from aioelect._claim.loop import WorkTask, running_loop, spawn, wait_shielded
+from aioelect._claim.loop import running_loop, spawn, wait_shielded
 from aioelect._claim.session import Session
 from aioelect._claim.timing import Duration
 from aioelect._errors import ConfigurationError, StoreError
+from aioelect._leadership.task_groups import WorkTask
 
 
 class Activity(Protocol):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -19,11 +18,11 @@ from aioelect import facts
 from aioelect._claim import clock, states
 from aioelect._claim.body import Body, Guard, current_task
 from aioelect._claim.keeping import Keeper
-from aioelect._claim.loop import WorkTask
 from aioelect._claim.session import Session
 from aioelect._claim.term import Term
 from aioelect._errors import AioelectError, ConfigurationError, LeaseLost, StaleToken
 from aioelect._leadership.following import Leader
+from aioelect._leadership.task_groups import take_back_cancellation, unwrap_loss
 from aioelect._stores.registry import KEPT
 from aioelect.store import Holder
 
@@ -64,38 +63,6 @@ async def run_work(work: Work[R], keeper: Keeper) -> R | None:
     if cancelled is not None:
         raise cancelled
     return None
-
-
-def _unwrap_loss(error: BaseException, term: facts.TermInfo) -> BaseException:
-    """If a task group has raised only errors that tell the loss of this term, return one of them; else `error`."""
-
-    def tells_loss(found: BaseException) -> bool:
-        match found:
-            case LeaseLost(term_id=term.id) | StaleToken(token=term.token):
-                return True
-        return False
-
-    if isinstance(error, BaseExceptionGroup) and error.split(tells_loss)[1] is None:
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-    return error
-
-
-def _take_back_cancellation(task: asyncio.Task[object], error: BaseException) -> None:
-    """Undo the cancellation that `asyncio.TaskGroup` leaves behind if `error` came out of it: see `WorkTask`.
-
-    This is for `Elector.run()`, whose work stays in the caller's task. A group whose error the work has handled can't
-    be found any more.
-    """
-    concerned = sys.version_info < (3, 13) and not isinstance(task, WorkTask)
-    trace = error.__traceback__ if concerned else None
-    while trace is not None:
-        frame, trace = trace.tb_frame, trace.tb_next
-        if frame.f_code is asyncio.TaskGroup.__aexit__.__code__ and frame.f_locals.get("et") is None:
-            group = frame.f_locals["self"]
-            # If the flag is not set, somebody else has cancelled the task. Python 3.12.10 forgets the task at the end.
-            if group._parent_task in (task, None) and group._parent_cancel_requested:  # noqa: SLF001 - no other sign
-                task.uncancel()
 
 
 class Candidacy:
@@ -168,9 +135,9 @@ class Candidacy:
                         if not self._keeps_competing and keeper.may_begin:  # otherwise the term was asked to end
                             return result
             except (Exception, asyncio.CancelledError) as exc:
-                _take_back_cancellation(task, exc)
+                take_back_cancellation(task, exc)
                 cancelled = task.cancelling() > cancelled_before
-                match _unwrap_loss(exc, info):
+                match unwrap_loss(exc, info):
                     case LeaseLost(term_id=info.id) if not cancelled:
                         continue
                     case StaleToken(token=info.token) if not cancelled:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -11,8 +12,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from aioelect._claim import clock
-from aioelect._claim.names import check_identity, check_name, unpack_info
-from aioelect._claim.observers import log
+from aioelect._claim.names import check_identity, check_name
 from aioelect._claim.outage import Outage
 from aioelect._claim.session import registry_of
 from aioelect._claim.timing import Timing
@@ -21,6 +21,7 @@ from aioelect._errors import StoreRejected, StoreUnavailable
 from aioelect._leadership.following import Leader
 from aioelect._stores.opening import open_store
 from aioelect._stores.registry import Candidate, Registry, StepDown
+from aioelect.facts._log import log
 from aioelect.store import Holder, Store, Watch
 
 if TYPE_CHECKING:
@@ -144,7 +145,18 @@ async def _retry_once(question: Callable[[], Awaitable[T]]) -> T:
 def _leader(holder: Holder | None, info: str | None = None) -> Leader | None:
     if holder is None:
         return None
-    return Leader(holder.identity, holder.token, holder.id, None if info is None else unpack_info(info))
+    return Leader(holder.identity, holder.token, holder.id, None if info is None else _unpack_info(info))
+
+
+def _unpack_info(packed: str) -> dict[str, str]:
+    """Unpack a leader's `info`. Leave out anything else that another program may have written."""
+    try:
+        found = json.loads(packed)
+    except ValueError:
+        return {}
+    if not isinstance(found, dict):
+        return {}
+    return {field: text for field, text in found.items() if isinstance(text, str)}
 
 
 class _Observation(AsyncIterator[Leader | None]):

@@ -20,7 +20,7 @@ import anyio
 
 from aioelect._claim import clock
 from aioelect._claim.keeping import Keeper
-from aioelect._claim.loop import WorkTask, spawn
+from aioelect._claim.loop import spawn
 from aioelect._claim.names import check_name
 from aioelect._claim.outage import Outage
 from aioelect._claim.session import Options, Session
@@ -30,6 +30,7 @@ from aioelect._errors import ConfigurationError, NotAcquired, StoreError, StoreR
 from aioelect._leadership.background import HealthState, Participant
 from aioelect._leadership.candidacy import Candidacy, run_work
 from aioelect._leadership.members import decide, quotas
+from aioelect._leadership.task_groups import WorkTask
 from aioelect._stores.opening import open_session
 from aioelect._stores.registry import MAX_PARTITIONS, Member
 from aioelect.facts import StoreFailed

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import json
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,15 +12,42 @@ from weakref import WeakValueDictionary
 import anyio
 
 from aioelect._claim.keeping import Keeper
-from aioelect._claim.observers import Observers
 from aioelect._claim.term import Term
-from aioelect._errors import AioelectError
+from aioelect._claim.timing import Timing
+from aioelect._errors import AioelectError, ConfigurationError
 from aioelect._stores.registry import Registry, Stand, StepDown
 from aioelect.facts import StepDownAsked, StepDownHookFailed
+from aioelect.facts._observers import Observers
 from aioelect.store import Claim, Contended, Granted, NoticeKind, Orderly, Refused, Renewed, Store
 
 StepDownHook = Callable[[Term], Awaitable[object]]
 """The user's `before_step_down`: awaited before a leader obeys a request to step down."""
+
+_MAX_INFO = 1024
+_MAX_WEIGHT = 1000
+
+
+def stand_of(weight: object, info: object, timing: Timing) -> Stand:
+    """Check an elector's `weight` and `info`, and return what it sends with every try."""
+    if isinstance(weight, bool) or not isinstance(weight, int):
+        raise ConfigurationError(f"weight={weight!r} is a {type(weight).__name__}; expected an int", reason="weight")
+    if not 0 <= weight <= _MAX_WEIGHT:
+        raise ConfigurationError(f"weight={weight!r} is out of range: 0 to {_MAX_WEIGHT}", reason="weight")
+    return Stand(
+        weight,
+        "" if info is None else _pack_info(info),
+        candidate_ttl=2 * timing.poll_limit(notices=True),  # twice its longest sleep, so only dead ones drop out
+        weight_head_start=1.25 * timing.poll_limit(notices=False),  # long enough even if the other one polls
+    )
+
+
+def _pack_info(value: object) -> str:
+    if not isinstance(value, Mapping) or not all(isinstance(text, str) for pair in value.items() for text in pair):
+        raise ConfigurationError(f"info={value!r}; expected a mapping of str to str", reason="info")
+    packed = json.dumps(dict(value), separators=(",", ":"))
+    if len(packed) > _MAX_INFO:
+        raise ConfigurationError(f"info takes {len(packed)} bytes; at most {_MAX_INFO}", reason="info")
+    return packed
 
 
 @dataclass(eq=False, repr=False)

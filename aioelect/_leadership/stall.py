@@ -16,9 +16,9 @@ from collections.abc import Callable
 from typing import Literal
 
 from aioelect._claim import clock
-from aioelect._claim.observers import log_message
 from aioelect._errors import ConfigurationError
 from aioelect.facts import Fact, LoopStalled, TermBegan, TermOver, TermStopped
+from aioelect.facts._log import log_message
 
 OnStall = Literal["report", "exit"]
 EXIT_CODE = 70  # EX_SOFTWARE

@@ -13,8 +13,8 @@ import logging
 import random
 from collections.abc import Callable
 
-from aioelect._claim.loop import discard_task
 from aioelect._errors import StoreError
+from aioelect._stores.resources import discard_task
 from aioelect.store import Notice, NoticeKind
 
 _log = logging.getLogger("aioelect")

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from aioelect._claim import clock
-from aioelect._claim.observers import report_refused_write
 from aioelect._claim.term import Term
 from aioelect._claim.timing import MAX_TTL, Duration, seconds
 from aioelect._claim.tokens import MAX_TOKEN
 from aioelect._errors import ConfigurationError, StaleToken
+from aioelect.facts._observers import report_refused_write
 
 
 @runtime_checkable

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from aioelect._claim.loop import LoopLocal
-from aioelect._claim.observers import Observers, _recent, remember_token
+from aioelect.facts._observers import Observers, _recent, remember_token
 
 
 def test_one_of_a_kind_for_each_loop() -> None:

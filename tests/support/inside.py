@@ -11,8 +11,6 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 from aioelect._claim import clock, queue, tokens
-from aioelect._claim.measures import INSTRUMENTS
-from aioelect._claim.observers import log
 from aioelect._claim.queue import names
 from aioelect._claim.session import registry_of
 from aioelect._claim.timing import MAX_RESPONSE, RELEASE_LIMIT, Timing
@@ -25,6 +23,8 @@ from aioelect._stores.postgres.wire import lock_key
 from aioelect._stores.quorum.node import COMMISSION, register_of
 from aioelect._stores.redis import connection, registry, settings, wire
 from aioelect._stores.registry import KEPT, Member, Record, Registry, Stand, StepDown
+from aioelect.facts._log import log
+from aioelect.facts._measures import INSTRUMENTS
 from aioelect.testing import _janitor as janitor
 from aioelect.testing._faults import NoReply, Request
 from aioelect.testing._memory_registry import _groups

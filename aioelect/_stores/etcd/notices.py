@@ -10,9 +10,10 @@ from dataclasses import dataclass
 
 import aiohttp
 
-from aioelect._claim.loop import discard_task, spawn
+from aioelect._claim.loop import spawn
 from aioelect._errors import StoreError, StoreUnavailable
 from aioelect._stores.channel import ANSWER_LIMIT, Channel, Listener
+from aioelect._stores.resources import discard_task
 from aioelect.store import Notice, NoticeKind
 
 from .client import Client

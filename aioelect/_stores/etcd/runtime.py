@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from aioelect._claim.loop import LoopResources
 from aioelect._stores.request_order import RequestOrder
+from aioelect._stores.resources import LoopResources
 
 from .client import Client
 from .notices import Notices

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
-from aioelect._claim.loop import LoopResources
 from aioelect._stores.request_order import RequestOrder
+from aioelect._stores.resources import LoopResources
 from aioelect.store import Watch
 
 from . import wire

@@ -20,8 +20,8 @@ from typing import Any, Protocol, cast
 
 import hiredis
 
-from aioelect._claim.loop import close_dead_socket, discard_task
 from aioelect._claim.queue import AT_ONCE
+from aioelect._stores.resources import close_dead_socket, discard_task
 
 from .errors import LOST, ErrorReply, Failure, failure_of, hang_up_reason, parse_error_reply, timed_out
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Hashable
 from typing import Protocol
 
-from aioelect._claim.loop import LoopResources
+from aioelect._stores.resources import LoopResources
 
 from .connection import RawConnection
 from .notices import Notices

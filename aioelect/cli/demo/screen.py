@@ -68,7 +68,7 @@ class Screen:
         if line.get("text"):
             self.event(line["at"], line["text"], style, who)
         if event == "status":
-            self._table[who] = {"role": "LEADS" if line["leads"] else "stands", "token": "", "left": 0.0, **line}
+            self._table[who] = {"role": "LEADS" if line["leads"] else "waits", "token": "", "left": 0.0, **line}
         elif event == "ended" and who in self._table:
             # Nobody releases the claim of a killed process, so keep its time left.
             self._table[who] |= (
@@ -95,7 +95,7 @@ class Screen:
         for who, row in sorted(self._table.items()):
             left = row["at"] + row["left"] - time.monotonic()
             cells = f"{row['pid']:>8}  {row['role']:<8}{row['token']:<18}{f'{left:.2f} s' if left > 0 else '':>10}"
-            style = {"LEADS": "bold green", "stands": ""}.get(row["role"], "dim")
+            style = {"LEADS": "bold green", "waits": ""}.get(row["role"], "dim")
             text.append(f"   {who:<9}", COLOURS[who])
             text.append(cells.rstrip() + "\n", style)
         return text

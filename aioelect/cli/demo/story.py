@@ -71,15 +71,15 @@ class Story:
 
     def _elections(self) -> None:
         """Elect one of three processes, send it SIGTERM, then kill its successor with kill -9."""
-        title = f"Three processes stand for one election (ttl {worker.TTL:g} s)"
+        title = f"Three processes compete to lead (ttl {worker.TTL:g} s)"
         self._begin("1", title, "Each runs: await Elector(redis, name, ttl=3).run(work)")
         workers = Processes("worker", WORKERS, self._workspace, self._screen.show_report)
         try:
             first = self._elect(workers)
-            note = "elector.stop() finishes the current job, then releases the claim."
+            note = "elector.stop() finishes the current job, then releases the lock."
             self._begin("2", "SIGTERM to the leader, as in a rolling deploy", note)
             second = self._hand_over(workers, first)
-            note = "Nobody is left to release anything: the claim has to run out."
+            note = "A killed process can't release its lock. The others wait until it expires."
             self._begin("3", "kill -9 to the next leader", note)
             self._take_over(workers, second)
         finally:
@@ -129,14 +129,14 @@ class Story:
     def _take_over(self, workers: Processes, old: Line) -> None:
         with self._screen.table():
             left, sent = self._signal_leader(workers, old["who"], signal.SIGKILL, "kill -9")
-            self._screen.event(sent, f"its claim lasts another {left:.2f} s; nobody may lead before", style="")
+            self._screen.event(sent, f"its lock lasts another {left:.2f} s; nobody may lead before", style="")
             new = workers.wait_for("elected", WORKERS, since=sent)
             self._watch(workers, new)
         took, tokens = new["at"] - sent, (old["token"], new["token"])
         self.facts["take_over"] = {"took": took, "left": left, "ttl": worker.TTL, "tokens": tokens}
         self._judge(
             f"take-over in {ms(took)}; {ms(left)} were left of the ttl",
-            (took >= left, f"the next led after {ms(took)}, while the claim was good for another {ms(left)}"),
+            (took >= left, f"the next led after {ms(took)}, while the lock was good for another {ms(left)}"),
             (took <= worker.TTL + SLACK, f"the take-over took {ms(took)}, with a ttl of {ms(worker.TTL)}"),
             rising(tokens),
         )
@@ -202,7 +202,7 @@ class Story:
             "wanted": QUANTITIES,
         }
         if fenced:
-            shown = "the stale write was refused, by the place that it went to."
+            shown = "the stale write was refused, by the database."
             wanted = (rows, quantity) == (0, QUANTITIES[1])
             lacking = "the fence was to refuse A's write"
         else:
@@ -270,7 +270,7 @@ class Story:
         screen.step("5", f"Summary, after {lasted:.1f} s")
         election, hand_over, take_over, plain, fenced = self.facts.values()
         if election:
-            screen.pair("first election", ms(election["took"]), "after three began to stand")
+            screen.pair("first election", ms(election["took"]), "after three processes started")
         if hand_over:
             screen.pair("hand-over", ms(hand_over["took"]), "after SIGTERM")
         if take_over:

@@ -1,7 +1,7 @@
 """One copy of a service with leader election.
 
 It does what a real service would do: one `Elector.run` lasts for its whole life, and SIGTERM stops it. The current job
-is finished, then the claim is released, so that another copy leads a round trip later.
+is finished, then the lock is released, so that another copy leads a round trip later.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ async def serve(url: str, election: str, identity: str) -> None:
         elector = Elector(redis, election, ttl=TTL, identity=identity, fence_retention=60)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, elector.stop)
         reports = asyncio.ensure_future(report(elector))
-        say("stands", f"process {os.getpid()} stands")
+        say("stands", f"process {os.getpid()} competes")
         try:
             await elector.run(work)
         finally:
