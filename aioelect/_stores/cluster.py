@@ -16,9 +16,10 @@ from redis.crc import key_slot
 
 from aioelect._claim.loop import spawn
 from aioelect._errors import StoreError
+from aioelect._stores.failure import STORE_CLOSED, Failure, timed_out
 from aioelect._stores.redis.connection import Connection, RawConnection
 from aioelect._stores.redis.connections import Connections
-from aioelect._stores.redis.errors import STORE_CLOSED, ErrorReply, Failure, timed_out
+from aioelect._stores.redis.errors import ErrorReply
 from aioelect._stores.redis.settings import KNOWN, Settings
 from aioelect._stores.redis.wire import Request, packed
 from aioelect._stores.resources import discard_task

@@ -8,8 +8,8 @@ from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from aioelect._errors import ConfigurationError, StoreError
+from aioelect._stores.failure import errors_about
 from aioelect._stores.redis import wire
-from aioelect._stores.redis.errors import errors_about
 from aioelect._stores.redis.fast_path import FastPath
 from aioelect._stores.redis.scripts import SLOT_MOVING
 from aioelect._stores.redis.store import RedisStore

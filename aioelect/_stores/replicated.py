@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 
 from aioelect._claim.names import check_prefix
 from aioelect._errors import ConfigurationError, StoreError, StoreRejected
+from aioelect._stores.failure import Failure, errors_about
 from aioelect._stores.redis import wire
-from aioelect._stores.redis.errors import ErrorReply, Failure, errors_about, failure_of
+from aioelect._stores.redis.errors import ErrorReply, failure_of
 from aioelect._stores.redis.runtime import open_here, runtime_of
 from aioelect._stores.redis.scripts import ScriptOverride
 from aioelect._stores.redis.store import RedisStore

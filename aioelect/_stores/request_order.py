@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 from aioelect._claim.loop import spawn_silent
 from aioelect._claim.timing import RELEASE_LIMIT
 from aioelect._errors import StoreError
-from aioelect._stores.redis.errors import timed_out
+from aioelect._stores.failure import timed_out
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import aiohttp
 
 from aioelect._errors import StoreRejected, StoreUnavailable
-from aioelect._stores.redis.errors import timed_out
+from aioelect._stores.failure import timed_out
 from aioelect._stores.resources import close_dead_socket
 
 from .errors import GONE, KNOWN, SIGN_IN, no_connection, refusal_of

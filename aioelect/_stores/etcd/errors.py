@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from aioelect._errors import StoreError, StoreRejected, StoreUnavailable
-
-_LATER = "check that it is up and at this address, and try again"
+from aioelect._stores.failure import CHECK_SERVER
 
 GONE = "requested lease not found"
 KNOWN = "lease already exists"
@@ -44,7 +43,7 @@ def refusal_of(said: Mapping[str, object]) -> StoreError:
         if part in text:
             return StoreUnavailable(f"{why}: try again when that is over (etcd: {text})", reason=part)
     if code in _TRANSIENT:
-        return StoreUnavailable(f"the member can't answer now: {_LATER} (etcd: {text})", reason="unavailable")
+        return StoreUnavailable(f"the member can't answer now: {CHECK_SERVER} (etcd: {text})", reason="unavailable")
     for part, why in _REJECTED.items():
         if part in text:
             rejected = StoreRejected(f"{why} (etcd: {text})", reason=part)
@@ -55,4 +54,6 @@ def refusal_of(said: Mapping[str, object]) -> StoreError:
 
 def no_connection(error: Exception) -> StoreUnavailable:
     """Return the exception for a member that can't be reached, or whose reply broke off."""
-    return StoreUnavailable(f"no connection to etcd: {_LATER} ({type(error).__name__}: {error})", reason="connection")
+    return StoreUnavailable(
+        f"no connection to etcd: {CHECK_SERVER} ({type(error).__name__}: {error})", reason="connection"
+    )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from aioelect._claim.loop import spawn_silent
 from aioelect._errors import ConfigurationError
-from aioelect._stores.redis.errors import timed_out
+from aioelect._stores.failure import timed_out
 from aioelect._stores.redis.wire import acquired_notice, released_notice
 from aioelect.store import Capabilities, Claim, Contended, Granted, Holder, Refused, Released, Renewed
 

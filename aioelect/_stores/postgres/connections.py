@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from aioelect._claim.loop import spawn
 from aioelect._errors import StoreError, StoreRejected
-from aioelect._stores.redis.errors import STORE_CLOSED, timed_out
+from aioelect._stores.failure import STORE_CLOSED, timed_out
 from aioelect._stores.resources import close_dead_socket, discard_task
 
 from .errors import is_answer, refusal_of

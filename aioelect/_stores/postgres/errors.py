@@ -7,8 +7,7 @@ value, since none is ever sent.
 from __future__ import annotations
 
 from aioelect._errors import StoreError, StoreRejected, StoreUnavailable
-
-_LATER = "check that it is up and at this address, and try again"
+from aioelect._stores.failure import CHECK_SERVER
 
 # By SQLSTATE, or else by its class: the first two characters.
 _UNAVAILABLE = {
@@ -57,7 +56,7 @@ def _no_connection(error: BaseException) -> StoreError:
     if isinstance(error, StoreError):
         return error
     if isinstance(error, TimeoutError):
-        return StoreUnavailable(f"the server could not be reached in time: {_LATER}", reason="timeout")
+        return StoreUnavailable(f"the server could not be reached in time: {CHECK_SERVER}", reason="timeout")
     kind = type(error).__name__
     if kind == "TargetServerAttributeNotMatched":
         return StoreUnavailable(
@@ -67,7 +66,7 @@ def _no_connection(error: BaseException) -> StoreError:
         return StoreRejected(f"the DSN, or a setting, is not understood: correct it ({error})", reason="settings")
     # Only the message of an OSError is shown: others might repeat the DSN, with its password.
     detail = str(error) if isinstance(error, OSError) else kind
-    return StoreUnavailable(f"no connection to the server: {_LATER} ({detail})", reason="connection")
+    return StoreUnavailable(f"no connection to the server: {CHECK_SERVER} ({detail})", reason="connection")
 
 
 def _state_of(error: BaseException) -> str | None:

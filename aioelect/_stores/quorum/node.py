@@ -7,8 +7,8 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from aioelect._errors import StoreError, StoreUnavailable
+from aioelect._stores.failure import errors_about
 from aioelect._stores.redis import wire
-from aioelect._stores.redis.errors import errors_about
 from aioelect._stores.redis.settings import Settings
 from aioelect._stores.redis.store import RedisStore
 from aioelect.store import Claim, Contended, Holder

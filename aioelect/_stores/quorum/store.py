@@ -24,7 +24,7 @@ from aioelect._claim.loop import running_loop, spawn
 from aioelect._claim.names import check_prefix
 from aioelect._claim.timing import MAX_TTL, MIN_TTL, RELEASE_LIMIT, Duration, drift, seconds
 from aioelect._errors import ConfigurationError, StoreError, StoreRejected, StoreUnavailable
-from aioelect._stores.redis.errors import STORE_CLOSED, timed_out
+from aioelect._stores.failure import STORE_CLOSED, timed_out
 from aioelect._stores.redis.settings import settings_of
 from aioelect.store import Capabilities, Claim, Contended, Granted, Holder, Refused, Released, Renewed, Watch
 

@@ -21,9 +21,10 @@ from typing import Any, Protocol, cast
 import hiredis
 
 from aioelect._claim.queue import AT_ONCE
+from aioelect._stores.failure import Failure, timed_out
 from aioelect._stores.resources import close_dead_socket, discard_task
 
-from .errors import LOST, ErrorReply, Failure, failure_of, hang_up_reason, parse_error_reply, timed_out
+from .errors import LOST, ErrorReply, failure_of, hang_up_reason, parse_error_reply
 
 _HANDSHAKE = 5.0  # seconds; a handshake may take longer than one call's limit
 _GOODBYE = 0.5  # seconds for a graceful close

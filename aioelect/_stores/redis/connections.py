@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Callable
 from time import monotonic
 
+from aioelect._stores.failure import STORE_CLOSED, Failure, timed_out
+
 from .connection import CLOSED, CONNECTING, OPEN, SUSPECT, Connection, RawConnection
-from .errors import STORE_CLOSED, ErrorReply, Failure, timed_out
+from .errors import ErrorReply
 from .wire import NATIVE, NOBODY, Request, packed
 
 # After this many seconds without an answer, a new attempt to connect is more likely to succeed than the old one.

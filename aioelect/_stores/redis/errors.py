@@ -8,14 +8,11 @@ unknown command repeats its arguments, which may hold an owner value or a passwo
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import NamedTuple
 
 from redis import exceptions as redis_errors
 
-from aioelect._claim.loop import loop_blocked
-from aioelect._errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect._stores.failure import CHECK_SERVER, Failure
 
 
 class ErrorReply(NamedTuple):
@@ -23,23 +20,6 @@ class ErrorReply(NamedTuple):
 
     code: str
     text: str
-
-
-class Failure(NamedTuple):
-    """Why there is no usable reply. Each caller that it affects gets an exception of its own."""
-
-    reason: str  # one short word or phrase, for logs and metrics
-    message: str
-    rejected: bool = False
-    passing: bool = False
-
-    def error(self) -> StoreError:
-        """Return a new exception."""
-        if not self.rejected:
-            return StoreUnavailable(self.message, reason=self.reason)
-        error = StoreRejected(self.message, reason=self.reason)
-        error.passing = self.passing
-        return error
 
 
 # Refusals that soon end by themselves: worth another try in the time that is left.
@@ -56,12 +36,7 @@ _UNAVAILABLE = {
     "NOMASTERLINK": "the server has lost its master",
 }
 
-_BLOCKED = 0.1  # seconds; a shorter delay may come from the machine
-
-_LATER = "check that it is up and at this address, and try again"
-
-STORE_CLOSED = Failure("closed", "the connections of this store were closed")
-LOST = Failure("connection", f"no connection to the server: {_LATER} (it was lost)")
+LOST = Failure("connection", f"no connection to the server: {CHECK_SERVER} (it was lost)")
 
 # Refusals that can end by themselves, but not soon.
 _PASSING = {
@@ -136,36 +111,16 @@ def failure_of(error: BaseException | ErrorReply) -> Failure:
         code, text = getattr(error, "status_code", None), str(error)
         return classify(ErrorReply(code, redacted(text)) if isinstance(code, str) else parse_error_reply(text))
     if isinstance(error, redis_errors.TimeoutError | TimeoutError):
-        return Failure("timeout", f"the server could not be reached in time: {_LATER}")
+        return Failure("timeout", f"the server could not be reached in time: {CHECK_SERVER}")
     if isinstance(error, redis_errors.RedisError | OSError):
-        return Failure("connection", f"no connection to the server: {_LATER} ({redacted(str(error))})")
+        return Failure("connection", f"no connection to the server: {CHECK_SERVER} ({redacted(str(error))})")
     # From the user's credential provider or connection class: the text might hold a secret.
-    return Failure("connection", f"no connection to the server: {_LATER} ({type(error).__name__})")
+    return Failure("connection", f"no connection to the server: {CHECK_SERVER} ({type(error).__name__})")
 
 
 def redacted(text: str) -> str:
     """Cut off the text after the name of an unknown command, since the server repeats the arguments there."""
     return _ECHO.sub(r"\1", text)
-
-
-def timed_out(limit: float, what: str = "no answer", *, blocked: float = 0.0) -> Failure:
-    """Return the `Failure` of a call that timed out. `blocked`: seconds for which the event loop was blocked."""
-    wait = max(0.0, limit)  # the time may have been up before the call began
-    if blocked > _BLOCKED:
-        return Failure("timeout", f"{what} was read within {wait:.3g} s: {loop_blocked(blocked)}")
-    return Failure("timeout", f"{what} from the server within {wait:.3g} s: {_LATER}, or use a longer ttl")
-
-
-@contextmanager
-def errors_about(name: str, owner: str = "") -> Iterator[None]:
-    """Add the name to a store error that leaves the block, and remove the owner value from its text."""
-    try:
-        yield
-    except StoreError as error:
-        if owner and owner in str(error):
-            error.args = (str(error).replace(owner, "(owner value)"),)
-        error.name = name
-        raise error from None
 
 
 def classify(reply: ErrorReply) -> Failure:

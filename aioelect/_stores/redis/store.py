@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Self
 from aioelect._claim.tokens import floors_of
 from aioelect._errors import StoreError
 from aioelect._stores.channel import Subscription
+from aioelect._stores.failure import errors_about, timed_out
 from aioelect.store import Capabilities, Claim, Contended, Granted, Refused, Released, Renewed
 
 from . import wire
 from .connections import Connections
-from .errors import ErrorReply, errors_about, timed_out
+from .errors import ErrorReply
 from .fast_path import FastPath
 from .runtime import Origin, open_here, runtime_of
 from .scripts import SLOT_MOVING, Route, ScriptOverride, acquire_apart, evaluate, renew_apart
