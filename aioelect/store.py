@@ -10,7 +10,7 @@ store refuses). A cancelled request may have been carried out, too. The caller u
 overtake the request that it undoes.
 
 `aioelect/testing/_memory.py` is an example: locks in memory. These attributes of a store are optional: `registry` for
-elections, schedules and partitions (see `_stores/registry.py`), `with_permits(permits) -> Store` for a `Semaphore`,
+step-downs, schedules and partitions (see `_stores/registry.py`), `with_permits(permits) -> Store` for a `Semaphore`,
 `renew_all` (`BulkStore`), `queue` (`Orderly`) and `on_loss` (`Watchful`).
 """
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from aioelect._claim import clock, states
 from aioelect._claim.body import Body, current_task
-from aioelect._claim.loop import is_cancelled, spawn, ticker, wait_shielded
+from aioelect._claim.loop import is_cancelled, running_loop, spawn, ticker, wait_shielded
 from aioelect._claim.loss import loss, taken_without_block
 from aioelect._claim.queue import names
 from aioelect._claim.releasing import Release, as_store_error, release_with_retries
@@ -83,10 +83,10 @@ class Keeper:
         self.state: states.State = states.Held(term._sent_at, term._renew_at, term._leads_until, term._valid_until)
         if term._released_at is not None:  # `BaseLock.__aexit__` has sent the release already
             self.state = states.Releasing()
-            self._closing = self._loop.create_future()
+            closing = self._begin_closing()
             if term._end_reason is not None:
                 self.end_reason, self.outcome = term._end_reason, ReleaseOutcome.RELEASED
-                self._closing.set_result(self.outcome)
+                closing.set_result(self.outcome)
         elif self._auto_renew:
             self._ticker.schedule(self, states.wake_at(self.state), self.timing.tick)
 
@@ -139,6 +139,7 @@ class Keeper:
         closing = self._closing
         if closing is None or (closing.done() and self.outcome is ReleaseOutcome.UNKNOWN):
             closing = self._begin_closing()
+            self._close_detached()
         if part or not self._bodies:
             await wait_shielded(closing)
         else:  # the work may be waiting for this task, so let a cancellation out at once; the release goes on
@@ -199,6 +200,7 @@ class Keeper:
         if self._closing is None:
             self._feed(states.Dropped(clock.now()))
             self._begin_closing()
+            self._close_detached()
 
     # -- the work
 
@@ -247,6 +249,12 @@ class Keeper:
             if closing is None or closing.done():
                 self._releasing = ()  # a child that called `release()` and went on ends with the body
                 closing = self._begin_closing()
+                quiet = not (self._stopped or self._children or self._bodies or is_cancelled())
+                if quiet and isinstance(self.state, states.Held):
+                    cancelled = await self._close_here()
+                    continue
+                # Detached also after a loss: an outer cancellation of the same instant gets time to arrive.
+                self._close_detached()
             try:
                 await wait_shielded(closing)
             except asyncio.CancelledError as exc:
@@ -269,20 +277,34 @@ class Keeper:
             raise release
 
     def _begin_closing(self) -> asyncio.Future[ReleaseOutcome]:
-        self._release_until = None  # a repeated release gets the full time again
+        if self._closing is not None:  # a repeated release gets the full time again
+            self._release_until = None
         self._closing = self._loop.create_future()
-        self._close_detached()
         return self._closing
 
     def _close_detached(self) -> None:
-        # In its own task also after a loss: an outer cancellation of the same instant gets time to arrive.
-        spawn(self._close(), f"release of {self.info.name}").add_done_callback(self._close_if_interrupted)
+        spawn(self._close_here(), f"release of {self.info.name}").add_done_callback(self._close_if_cancelled)
 
-    def _close_if_interrupted(self, release: asyncio.Task[None]) -> None:
-        try:
-            release.result()
-        except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):  # as when `asyncio.run` ends
+    def _close_if_cancelled(self, release: asyncio.Task[asyncio.CancelledError | None]) -> None:
+        if release.cancelled():  # before it started, as by `asyncio.run` at its end
             self._close_detached()
+
+    async def _close_here(self) -> asyncio.CancelledError | None:
+        """Call `_close()` in the current task: a turn of the event loop later, the renew deadline may have passed.
+
+        If it is cancelled, for example by `asyncio.run`, go on in a new task and return the cancellation.
+        """
+        try:
+            await self._close()
+        except BaseException as exc:
+            if not isinstance(exc, Exception) and running_loop() is self._loop:
+                if self._release_until is not None:
+                    self.release_error = _NOT_AWAITED
+                self._close_detached()
+            if isinstance(exc, asyncio.CancelledError):
+                return exc
+            raise
+        return None
 
     async def _run_child(self, function: Callable[..., Awaitable[object]], args: tuple[object, ...]) -> None:
         if self._stopped:
@@ -329,7 +351,7 @@ class Keeper:
         for action in actions:
             if action is Action.RENEW and self._auto_renew:
                 renewal = spawn(self._renew_once(self.timing.response_limit), f"renewal of {self.info.name}")
-                renewal.add_done_callback(self._repeat_if_cancelled)
+                renewal.add_done_callback(self.repeat_if_cancelled)
             elif action is Action.STOP:
                 self._stop()
         if self.state is before:
@@ -371,8 +393,9 @@ class Keeper:
         sent_at, (answer,) = await self._renewals.send([self._claim], limit)
         return self.apply_renewal(answer, sent_at)
 
-    def _repeat_if_cancelled(self, renewal: asyncio.Task[StoreError | None]) -> None:
-        if renewal.cancelled():  # by somebody who cancels `asyncio.all_tasks()`
+    def repeat_if_cancelled(self, renewal: asyncio.Task[object]) -> None:
+        """Renew again soon if somebody has cancelled this task, as by `asyncio.all_tasks()`."""
+        if renewal.cancelled():
             self.apply_renewal(StoreUnavailable("the task that renewed the lock was cancelled"), clock.now())
 
     def apply_renewal(self, answer: object, sent_at: float) -> StoreError | None:
@@ -438,7 +461,6 @@ class Keeper:
             self._release_until = self._loop.time() + RELEASE_LIMIT
         at = self._began + self.timing.min_hold
         attempt = release_with_retries(self._release, self._claim, self._release_until, self.release_error, at=at)
-        self.release_error = _NOT_AWAITED  # for the next attempt, if this one is interrupted
         self.outcome, self._subscribers_told, self.release_error, self.taken_by = await attempt
         if self.release_error is not None:
             self._observers(StoreFailed(self.info.name, "release", reason_of(self.release_error)))

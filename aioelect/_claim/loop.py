@@ -90,9 +90,10 @@ async def wait_shielded(task: asyncio.Future[T]) -> None:
 async def wait_for_releases(limit: float) -> None:
     """Wait for the releases that run in the background of this event loop, at most `limit` seconds."""
     alive = _tasks.get(asyncio.get_running_loop(), set())
-    pending = {task for task in alive if task.get_name().startswith("aioelect release")}
-    if pending:
-        await asyncio.wait(pending, timeout=limit)
+    with anyio.move_on_after(limit):
+        # Look again each time: a release that is cancelled goes on in a new task.
+        while pending := {task for task in alive if task.get_name().startswith("aioelect release")}:
+            await asyncio.wait(pending)
 
 
 class LoopLocal(Generic[T]):

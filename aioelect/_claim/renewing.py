@@ -8,7 +8,6 @@ to renew, and sends the request through `Renewals.send`, too.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
@@ -39,7 +38,6 @@ class Renewals:
         self.timing = timing
         # A set of terms, in the order in which they are due. Remove a term to stop renewing it.
         self.held: dict[Term, None] = {}
-        self._in_flight: set[Term] = set()  # their renewal has no answer yet
         self.names = names()
         self.gate = gate()
         self._ticker = ticker()
@@ -62,16 +60,19 @@ class Renewals:
             for term in list(takewhile(lambda term: term._renew_at <= soon, self.held)):
                 if now >= term._leads_until:  # too late: the process was suspended or blocked
                     term._ensure_keeper().on_tick(now)
-                    continue
-                if term not in self._in_flight:  # a very short interval may be over before the answer comes
+                elif term._renewal is not None and not term._renewal.done():
+                    # The last renewal has no answer yet. A keeper sends the next one as soon as it has.
+                    term._renew_at = _NEVER
+                    term._renewal.add_done_callback(term._ensure_keeper().repeat_if_cancelled)
+                else:
                     due.append(term)
-                term._renew_at = next_at
-                self.held[term] = self.held.pop(term)  # to the end, behind the terms that are due earlier
+                    term._renew_at = next_at
+                    self.held[term] = self.held.pop(term)  # to the end, behind the terms that are due earlier
             batches = [due] if due and self._renew_all is not None else [[term] for term in due]
             for terms in batches:
                 renewal = spawn(self._renew(terms), f"renewal of {len(terms)} claims")
-                renewal.add_done_callback(partial(self._renewal_over, terms))
-                self._in_flight.update(terms)
+                for term in terms:
+                    term._renewal = renewal
         finally:  # also after Ctrl-C, since the loop may run again
             self._wake_at(next((term._renew_at for term in self.held), _NEVER))
 
@@ -106,9 +107,6 @@ class Renewals:
                     series.renewed(round_trip, left / self.timing.ttl)
             elif term._released_at is None and term._end_reason is None:
                 term._ensure_keeper().apply_renewal(answer, sent_at)
-
-    def _renewal_over(self, terms: list[Term], _: object) -> None:
-        self._in_flight.difference_update(terms)
 
     async def send(self, claims: list[Claim], limit: float) -> tuple[float, Sequence[object]]:
         """Renew claims. Return the time from which their new deadlines count, and an answer or an error for each."""

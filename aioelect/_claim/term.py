@@ -58,8 +58,8 @@ class Term:
 
     # fmt: off
     __slots__ = (  # slots, since ten thousand terms may be alive at once
-        "__weakref__", "_began", "_body", "_claim", "_end_reason", "_keeper", "_leads_until",
-        "_released_at", "_renew_at", "_renewals", "_reports_facts", "_sent_at", "_session", "_token", "_valid_until",
+        "__weakref__", "_began", "_body", "_claim", "_end_reason", "_keeper", "_leads_until", "_released_at",
+        "_renew_at", "_renewal", "_renewals", "_reports_facts", "_sent_at", "_session", "_token", "_valid_until",
     )
     # fmt: on
 
@@ -76,6 +76,7 @@ class Term:
         self._released_at: float | None = None  # when `BaseLock.__aexit__` sent the release
         self._end_reason: EndReason | None = None
         self._reports_facts = False  # whether observers get facts about this term
+        self._renewal: asyncio.Task[None] | None = None  # the last one that `renewals` has started
         self._renew_at = sent_at + renewals.timing.interval
         self._prolong(sent_at)
 

@@ -20,7 +20,8 @@ from aioelect import (
     Term,
 )
 from aioelect.facts import TermOver
-from aioelect.testing import MemoryStore, virtual_time
+from aioelect.store import Claim, Refused, Renewed
+from aioelect.testing import MemoryStore, pause, virtual_time
 from runtime.conftest import Heard
 from runtime.world import NAME, TTL, quiet, verbs
 from support.inside import MemoryServer, virtual_loop
@@ -187,6 +188,36 @@ async def test_p3_work_is_cancelled_in_time_though_the_loop_is_blocked_twice_in_
             finally:
                 stopped = loop.time()
     assert stopped - began < TTL
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_p3_a_renewal_that_fell_due_while_the_last_answer_was_unread_is_not_left_out(turns: int) -> None:
+    class Slow(MemoryStore):
+        blocked = False
+
+        async def renew(self, claim: Claim, *, limit: float) -> Renewed | Refused:
+            answer = await super().renew(claim, limit=limit)
+            if self.blocked:
+                await asyncio.sleep(0.05 * TTL)
+                return answer
+            self.blocked = True
+            virtual_loop().call_soon(pause, 0.45 * TTL)  # longer than an interval, but within the renew deadline
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            return answer
+
+    async with Lease(Slow(), NAME, ttl=TTL, observers=()) as term:
+        await asyncio.sleep(2 * TTL)
+        assert term.is_leader
+
+
+@pytest.mark.parametrize("min_hold", [0.0, 0.001])
+async def test_p6_a_block_that_ends_just_after_a_stall_releases_its_lock(min_hold: float) -> None:
+    store = MemoryStore()
+    async with FencedLock(store, NAME, ttl=TTL, min_hold=min_hold, observers=()):
+        pause(0.85 * TTL)
+        await asyncio.sleep(0)
+    assert store.holder(NAME) is None
 
 
 async def test_p2_a_side_effect_that_asks_first_is_not_done_after_a_block(ours: Process) -> None:

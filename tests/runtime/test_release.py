@@ -24,6 +24,7 @@ from aioelect import (
     NotHeld,
     ReleaseOutcome,
     Term,
+    aclose,
 )
 from aioelect.facts import Fact, TermOver, TermStopped
 from aioelect.store import Holder, Notice, NoticeKind
@@ -335,3 +336,19 @@ def test_p6_a_program_that_ends_while_a_lock_is_left_gives_it_back_and_does_not_
     """
     ended = subprocess.run([sys.executable, "-P", "-c", script], check=True, capture_output=True, text=True, timeout=30)
     assert ended.stdout == "free\n"
+
+
+@pytest.mark.parametrize("turns", range(3))
+async def test_p6_aclose_waits_for_a_release_whose_task_was_cancelled(server: MemoryServer, turns: int) -> None:
+    store = Process(server, latency=0.05)
+    term = await FencedLock(store, NAME, observers=()).acquire()
+    earlier = asyncio.all_tasks()
+    releasing = asyncio.create_task(term.release())
+    await asyncio.sleep(0.01)
+    for task in asyncio.all_tasks() - earlier:
+        task.cancel()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    await aclose(store)
+    assert server.holder(NAME) is None
+    await asyncio.wait({releasing})

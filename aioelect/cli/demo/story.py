@@ -52,7 +52,7 @@ class Story:
             if url is None:
                 server = start_server(stack)
                 self._url = server.url
-                where = f"Its own Valkey: {server.url} (process {server.process.pid}), gone with the demo"
+                where = f"A temporary Valkey server: {server.url} (process {server.process.pid})"
             else:
                 asyncio.run(probe(url))
                 self._url = url
@@ -165,9 +165,9 @@ class Story:
         self._begin(
             "4",
             f"A pause in the wrong place (ttl {pod.TTL * 1000:.0f} ms, pause {PAUSE * 1000:.0f} ms)",
-            "Pod A sets qty = 120 in SQLite, under a FencedLock. It is stopped between its\n"
-            "check and its write, as by a garbage collection or a moved VM. Meanwhile\n"
-            "pod B gets the lock and sets qty = 95.",
+            "Two new processes write to SQLite, under a FencedLock. A checks that it has the\n"
+            "lock. Then it freezes, as a VM can, just before it sets qty = 120.\n"
+            "Meanwhile B gets the lock and sets qty = 95.",
         )
         self._begin("4a", "without a fence", pod.PLAIN)
         self._play(lambda: self._pause(fenced=False))
@@ -291,7 +291,7 @@ class Story:
         screen.pair("a leader in your code", "", "async with Elector(redis, 'scheduler').running(work):")
         screen.pair("a lock with a fence", "", "async with FencedLock(redis, 'stock') as term:")
         screen.pair("the leader you just saw", "", worker.__file__)
-        screen.pair("the pods you just saw", "", pod.__file__)
+        screen.pair("the lock you just saw", "", pod.__file__)
         screen.pair("on your own server", "", "aioelect demo --redis redis://localhost")
 
 
