@@ -14,8 +14,6 @@ step-downs, schedules and partitions (see `_stores/registry.py`), `with_permits(
 `renew_all` (`BulkStore`), `queue` (`Orderly`) and `on_loss` (`Watchful`).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable

@@ -10,8 +10,6 @@ Examples:
     >>> elector = Elector(redis, "scheduler", observers=[observer])  # doctest: +SKIP
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass, field

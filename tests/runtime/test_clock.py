@@ -211,6 +211,16 @@ async def test_p3_a_renewal_that_fell_due_while_the_last_answer_was_unread_is_no
         assert term.is_leader
 
 
+async def test_p3_renewals_go_on_if_one_is_cancelled_after_the_next_fell_due(server: MemoryServer) -> None:
+    async with Lease(Process(server, latency=0.5), NAME, ttl=15, renew_interval=0.2, observers=()) as term:
+        earlier = asyncio.all_tasks()
+        await asyncio.sleep(0.3)
+        for task in asyncio.all_tasks() - earlier:
+            task.cancel()
+        await asyncio.sleep(30)
+        assert term.is_leader
+
+
 @pytest.mark.parametrize("min_hold", [0.0, 0.001])
 async def test_p6_a_block_that_ends_just_after_a_stall_releases_its_lock(min_hold: float) -> None:
     store = MemoryStore()

@@ -165,8 +165,8 @@ class Story:
         self._begin(
             "4",
             f"A pause in the wrong place (ttl {pod.TTL * 1000:.0f} ms, pause {PAUSE * 1000:.0f} ms)",
-            "Two new processes write to SQLite, under a FencedLock. A checks that it has the\n"
-            "lock. Then it freezes, as a VM can, just before it sets qty = 120.\n"
+            "Two new processes write to SQLite, under a FencedLock. A checks that it has\n"
+            "the lock. Then it freezes, as a VM can, just before it sets qty = 120.\n"
             "Meanwhile B gets the lock and sets qty = 95.",
         )
         self._begin("4a", "without a fence", pod.PLAIN)
