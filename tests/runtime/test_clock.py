@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
@@ -219,6 +219,22 @@ async def test_p3_renewals_go_on_if_one_is_cancelled_after_the_next_fell_due(ser
             task.cancel()
         await asyncio.sleep(30)
         assert term.is_leader
+
+
+async def test_p1_locks_that_are_renewed_together_count_from_the_send_too() -> None:
+    answered = asyncio.Event()
+
+    class Bulk(MemoryStore):
+        async def renew_all(self, claims: Sequence[Claim], *, limit: float) -> list[Renewed | Refused]:
+            answers = [await self.renew(claim, limit=limit) for claim in claims]
+            await asyncio.sleep(1)
+            answered.set()
+            return answers
+
+    store = Bulk()
+    async with asyncio.timeout(15), Lease(store, "a", observers=()) as one, Lease(store, "b", observers=()) as two:
+        await answered.wait()
+        assert 13 < one.remaining() < 14 and 13 < two.remaining() < 14
 
 
 @pytest.mark.parametrize("min_hold", [0.0, 0.001])
