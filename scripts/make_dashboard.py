@@ -240,7 +240,7 @@ def main() -> None:
     text = json.dumps(dashboard(), indent=2) + "\n"
     if "--check" in sys.argv:
         if TARGET.read_text() != text:
-            sys.exit(f"{TARGET} is stale: make dashboard")
+            sys.exit(f"{TARGET} is stale: run scripts/make_dashboard.py")
         return
     TARGET.write_text(text)
 

@@ -1,7 +1,7 @@
 """Fill the generated parts of the docs.
 
 The state diagram comes from the table in `_claim/states.py`, the measured figures from docs/performance.json, and the
-examples and the ACL line from their files. Run it after changing one of them (`make docs`); a test fails
+examples and the ACL line from their files. Run it after changing one of them; a test fails
 when it was forgotten. With --check it changes nothing and exits with 1 if something is out of date.
 """
 
@@ -102,7 +102,7 @@ def main() -> int:
     stale = {path: text for path, parts in pages().items() if (text := filled(path, parts)) != path.read_text()}
     for path, text in stale.items():
         if "--check" in sys.argv:
-            print(f"{path} is out of date: run 'make docs'", file=sys.stderr)
+            print(f"{path} is out of date: run scripts/make_docs.py", file=sys.stderr)
         else:
             path.write_text(text)
     return int(bool(stale) and "--check" in sys.argv)

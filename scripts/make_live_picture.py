@@ -1,6 +1,6 @@
 """Renew docs/live.png: examples/live.py in a browser, just after its leader was killed and another took over.
 
-    make live-picture            # needs chromium (Debian: apt-get install chromium) and a server at REDIS_URL
+    make_live_picture.py    # needs chromium (Debian: apt-get install chromium) and a server at REDIS_URL
 
 It starts the example, opens it in headless Chromium, presses "kill -9" in the leader's box, and takes the picture when
 the page itself shows another leader. `make_live_picture.py TARGET --dark` takes it by night.

@@ -23,7 +23,7 @@ def fetched() -> Path:
     target = FOLDER / release / "test_lock.py"
     if not target.exists():
         pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet", "download"]
-        wanted = ["--no-deps", "--no-build-isolation", "--no-binary", "redis", release.replace("-", "==")]
+        wanted = ["--no-deps", "--no-binary", "redis", release.replace("-", "==")]
         subprocess.run([*pip, *wanted, "--dest", str(FOLDER)], check=True)
         target.parent.mkdir(parents=True, exist_ok=True)
         with tarfile.open(next(FOLDER.glob(f"{release}*.tar.gz"))) as package:
@@ -36,8 +36,8 @@ def fetched() -> Path:
 def main() -> int:
     """Run them both ways; the worse exit code."""
     tests = fetched()
-    options = ["-q", "-rs", "-p", "support.redispy", "-p", "no:cacheprovider", "-c", "/dev/null"]
-    asyncio = ["-o", "asyncio_mode=auto", "--rootdir", str(tests.parent), str(tests)]
+    options = ["-q", "-rs", "-p", "scripts.redispy_plugin", "-p", "no:cacheprovider", "-c", "/dev/null"]
+    asyncio = ["-o", "asyncio_mode=auto", "-o", f"pythonpath={ROOT}", "--rootdir", str(tests.parent), str(tests)]
     codes = []
     for renew in ("yes", "no"):
         print(f"== redis-py {version('redis')}, renew={renew}", flush=True)

@@ -1,9 +1,8 @@
-"""Servers whose wall clock is wrong: libfaketime, if it is at hand (make faketime)."""
+"""Servers whose wall clock is wrong, through libfaketime."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import tempfile
 import time
@@ -11,49 +10,31 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-HOW = "make faketime (Debian), or install your system's package faketime"
-
-
-def library() -> Path | None:
-    """Find what is to be loaded before a server."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "aioelect" / "faketime"
-    return next(
-        (
-            hit
-            for folder in (cache, *Path("/usr/lib").glob("*/faketime"))
-            if (hit := folder / "libfaketime.so.1").exists()
-        ),
-        None,
-    )
+from support.programs import find_program
 
 
 class WrongClock:
     """A wall clock that is ahead of the real one by some seconds, for the servers that get its `environment`."""
 
     def __init__(self) -> None:
-        found = library()
-        if found is None:
-            raise LookupError(f"no libfaketime at hand: {HOW}")
-        # Where every user may read: PostgreSQL does not run as root.
+        library = find_program("libfaketime.so.1")
         self._folder = Path(tempfile.mkdtemp(prefix="aioelect-clock-"))
-        self._folder.chmod(0o755)
         self._file = self._folder / "time"
         self.ahead = 0.0
         self.step(0.0)
         self.environment = {
-            "LD_PRELOAD": str(shutil.copy(found, self._folder)),
+            "LD_PRELOAD": str(library),
             "FAKETIME_TIMESTAMP_FILE": str(self._file),
             "FAKETIME_NO_CACHE": "1",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         }
 
     def step(self, seconds: float) -> None:
-        """Set it forward."""
+        """Set it forward. A server that caches the time may notice some milliseconds later."""
         self.ahead += seconds
         # By a rename: a reader never meets half of it.
         fresh = self._file.with_suffix(".new")
         fresh.write_text(f"{self.ahead:+.3f}s\n")
-        fresh.chmod(0o644)
         fresh.replace(self._file)
 
     @asynccontextmanager

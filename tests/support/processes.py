@@ -22,21 +22,27 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import textwrap
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
-from support.wait import until, until_sync
+from support.wait import eventually, eventually_sync
 
 # Only Linux has it. Not a preexec_fn: Python 3.12+ warns about those as soon as there is a second thread.
 _TIE = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
+
+# It keeps root's access to files, because the programs are installed in root's home.
+_AS_NOBODY = (
+    *("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--securebits=+no_setuid_fixup"),
+    *("--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--"),
+)
 
 _PRELUDE = """
 import json, os, sys
@@ -49,14 +55,31 @@ def commands():
 """
 
 
-def spawn(argv: Sequence[str], *, user: int | None = None, **options: Any) -> "subprocess.Popen[bytes]":
+def spawn(argv: Sequence[str | Path], *, refuses_root: bool = False, **options: Any) -> "subprocess.Popen[bytes]":
     """Start a process that Linux kills when this one dies, however it dies; the pid is the program's own.
 
-    `user`: the id of the user and group that it becomes, for programs that refuse to run as root.
+    Root runs a program that `refuses_root` as nobody.
     """
-    if user is not None:
-        options |= {"user": user, "group": user, "extra_groups": ()}
-    return subprocess.Popen([*_TIE, *argv], start_new_session=True, **options)
+    user = _AS_NOBODY if refuses_root and os.geteuid() == 0 else ()
+    return subprocess.Popen([*user, *_TIE, *argv], start_new_session=True, **options)
+
+
+@contextlib.contextmanager
+def running(argv: Sequence[str | Path], *, port: int, **options: Any) -> Iterator["subprocess.Popen[bytes]"]:
+    """Run any server for the length of a block, which begins once it listens on `port`. Options go to `spawn`."""
+    with spawn(argv, stdin=subprocess.DEVNULL, **options) as process:
+
+        def listens() -> bool:
+            assert process.poll() is None, f"{argv[0]} ended with {process.returncode}"
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        try:
+            eventually_sync(listens, timeout=40)
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)  # with its workers
 
 
 def in_environment(variables: Mapping[str, str] | None) -> list[str]:
@@ -81,7 +104,7 @@ class Line:
 
 @dataclass
 class Child:
-    """A Python script in a process of its own (see the module's words); use it as a context manager."""
+    """A Python script in a process of its own; use it as a context manager."""
 
     script: str = field(repr=False)
     args: Sequence[str] = ()
@@ -90,7 +113,6 @@ class Child:
     lines: list[Line] = field(default_factory=list, init=False, repr=False)
 
     def __enter__(self) -> Self:
-        # -P keeps the current folder off sys.path: the child must import the installed package, as the tests do.
         self._process = spawn(
             [sys.executable, "-P", "-u", "-c", _PRELUDE + textwrap.dedent(self.script), *self.args],
             stdin=subprocess.PIPE,
@@ -105,7 +127,7 @@ class Child:
             reader.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     @property
@@ -127,17 +149,17 @@ class Child:
         """Return the first line from index `after` on that has the wanted fields."""
         return next((line for line in self.lines[after:] if line.matches(wanted)), None)
 
-    async def expect(self, limit: float = 10.0, after: int = 0, **wanted: object) -> Line:
+    async def expect(self, timeout: float = 10.0, after: int = 0, **wanted: object) -> Line:
         """Wait for a line with the wanted fields; the failure shows what the child said instead."""
         try:
-            return await until(lambda: self._found_or_dead(after, wanted), limit)
+            return await eventually(lambda: self._found_or_dead(after, wanted), timeout)
         except AssertionError:
             raise AssertionError(self._report(wanted)) from None
 
-    def expect_sync(self, limit: float = 10.0, after: int = 0, **wanted: object) -> Line:
+    def expect_sync(self, timeout: float = 10.0, after: int = 0, **wanted: object) -> Line:
         """Do the same without an event loop."""
         try:
-            return until_sync(lambda: self._found_or_dead(after, wanted), limit)
+            return eventually_sync(lambda: self._found_or_dead(after, wanted), timeout)
         except AssertionError:
             raise AssertionError(self._report(wanted)) from None
 
@@ -167,9 +189,9 @@ class Child:
         """End it at once (SIGKILL)."""
         self.signal(signal.SIGKILL)
 
-    async def exited(self, limit: float = 10.0) -> int:
+    async def exited(self, timeout: float = 10.0) -> int:
         """Wait for its end and return the exit code."""
-        await until(lambda: self.returncode is not None, limit)
+        await eventually(lambda: self.returncode is not None, timeout)
         return self._process.wait()
 
     def close(self) -> None:

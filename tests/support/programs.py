@@ -1,130 +1,112 @@
-"""`aioelect ...` as a real process, and what is left of it."""
+"""The programs that tests need besides Python: where each comes from, how to find it and how to install it.
 
-import asyncio
+`make servers` runs this file. It uses only the standard library, and writes only to the user's cache.
+"""
+
+import argparse
 import os
-import pty
-import signal
+import re
+import shutil
 import subprocess
 import sys
-import threading
-import uuid
-from collections.abc import Mapping
-from contextlib import suppress
+import tempfile
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
-import pytest
-from click.testing import CliRunner
+CONDA_FORGE = {
+    "redis-6.2": ["redis-server=6.2"],
+    "redis-7.4": ["redis-server=7.4"],
+    "redis-8.8": ["redis-server=8.8"],
+    "valkey-9.1": ["valkey-server=9.1"],
+    "postgresql-18": ["postgresql=18"],
+    "etcd-3.4": ["etcd=3.4"],
+    "kubernetes-1.34": ["kubernetes-server=1.34", "kubernetes-client=1.34"],
+    "actionlint": ["actionlint"],
+    "python-3.12": ["python=3.12"],
+    "python-3.13": ["python=3.13"],
+    "python-3.14": ["python=3.14"],
+}
+DEBIAN = ["libfaketime", "nutcracker", "pgbouncer", "prometheus"]
+PACKAGES = [*CONDA_FORGE, *DEBIAN]
+REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-", "valkey-"))]
 
-from aioelect.cli.commands import cli
-from support.processes import spawn
-from support.wait import until
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "aioelect" / "servers"
 
-# A test run in the background of a shell has SIGINT ignored, and hands that down.
-PROGRAM = """
-import os, signal
-signal.signal(signal.SIGINT, signal.default_int_handler)
-signal.signal(signal.SIGQUIT, signal.SIG_DFL)
-if os.isatty(0):
-    os.close(os.open(os.ttyname(0), os.O_RDWR))  # becomes the controlling terminal
-from aioelect.cli import main
-main()
+# A Debian package is unpacked, not installed, so its programs have to be told where their libraries are.
+_LAUNCHER = """#!/bin/sh
+LD_LIBRARY_PATH="{libraries}" exec "{program}" "$@"
 """
-needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="what is left of a program is looked for in /proc")
-LIMIT = 30.0
-"""Seconds for anything, on a machine that does other things, too."""
 
 
-async def outcome(*args: str, url: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr of one command that looks or acts and ends; in this process, which is quicker."""
-    result = await asyncio.to_thread(CliRunner().invoke, cli, [*args, "--redis", url], env={"COLUMNS": "120"})
-    assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
-    return result.exit_code, result.stdout, result.stderr
+def find_program(name: str, package: str | None = None) -> Path:
+    """Find a program that `make servers` installed, or else one in PATH. With `package`, look only in that one."""
+    for folder in [package] if package else PACKAGES:
+        if _is_installed(folder) and (path := CACHE / folder / "bin" / name).exists():
+            return path
+    if package is None and (found := shutil.which(name)):
+        return Path(found)
+    raise LookupError(f"{package or name} is not installed: run `make servers`")
 
 
-class Program:
-    """One run of the command line; all that descends from it carries a mark in its environment."""
+def _is_installed(package: str) -> bool:
+    return (CACHE / package / "installed").exists()
 
-    def __init__(
-        self, *args: str, env: Mapping[str, str] | None = None, stdin: int | None = None, terminal: bool = False
-    ):
-        self._args = args
-        self._env = dict(env or {})
-        self._stdin = stdin
-        self._terminal = terminal
-        self.mark = uuid.uuid4().hex
-        self._output = {"out": bytearray(), "err": bytearray()}
 
-    def __enter__(self) -> Self:
-        environ = {key: value for key, value in os.environ.items() if key != "AIOELECT_REDIS"}
-        environ |= {"MARK": self.mark, "COLUMNS": "120", **self._env}
-        pipes = {"out": pty.openpty(), "err": os.pipe()} if self._terminal else {"out": os.pipe(), "err": os.pipe()}
-        self.ours = pipes["out"][0]
-        out, err = pipes["out"][1], pipes["err"][1]
-        self.process = spawn(
-            [sys.executable, "-P", "-c", PROGRAM, *self._args],
-            stdin=out if self._terminal else subprocess.DEVNULL if self._stdin is None else self._stdin,
-            stdout=out,
-            stderr=err,
-            env=environ,
+def _install_from_conda_forge(package: str) -> None:
+    if not shutil.which("micromamba"):
+        sys.exit(
+            "The test servers come from conda-forge, which needs micromamba in PATH. To get it, see\n"
+            "https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
         )
-        os.close(out)
-        os.close(err)
-        self._fds = [pipe[0] for pipe in pipes.values()]
-        self._readers = [
-            threading.Thread(target=self._read, args=(pipe[0], self._output[name]), daemon=True)
-            for name, pipe in pipes.items()
-        ]
-        for reader in self._readers:
-            reader.start()
-        return self
+    options = ["--yes", "--quiet", "--override-channels", "--channel=conda-forge", f"--prefix={CACHE / package}"]
+    subprocess.run(["micromamba", "create", *options, *CONDA_FORGE[package]], check=True)
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        self.process.kill()
-        self.process.wait()
-        for pid in self.family():
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        for reader in self._readers:
-            reader.join(timeout=10)
-        for fd in self._fds:
-            os.close(fd)
 
-    def _read(self, fd: int, into: bytearray) -> None:
-        with suppress(OSError):  # how a terminal says that its other side is gone
-            while data := os.read(fd, 65536):
-                into += data
+def _install_from_debian(package: str) -> None:
+    if not shutil.which("apt-get"):
+        sys.exit(f"{package} comes from Debian. Use Debian or Ubuntu, for example in a container.")
+    folder = CACHE / package
+    (folder / "bin").mkdir(parents=True)
+    with tempfile.TemporaryDirectory() as downloads:
+        plan = _apt("install", "--simulate", "--no-install-recommends", package, cwd=downloads)
+        # Newer releases have promtool in a package of its own.
+        needed = re.findall(r"^Inst (lib(?!js-)\S+|promtool) ", plan, re.MULTILINE)
+        _apt("download", *{package, *needed}, cwd=downloads)
+        for archive in Path(downloads).glob("*.deb"):
+            subprocess.run(["dpkg-deb", "--extract", archive, folder], check=True)
+    libraries = ":".join(map(str, folder.glob("usr/lib/*-linux-*")))
+    for program in folder.glob("usr/*bin/*"):
+        launcher = folder / "bin" / program.name
+        launcher.write_text(_LAUNCHER.format(libraries=libraries, program=program))
+        launcher.chmod(0o755)
+    for library in folder.glob("usr/lib/*/faketime/*"):
+        (folder / "bin" / library.name).symlink_to(library)
 
-    @property
-    def out(self) -> str:
-        """What was written to stdout (or the terminal) so far."""
-        return self._output["out"].decode(errors="replace")
 
-    @property
-    def err(self) -> str:
-        """What was written to stderr so far."""
-        return self._output["err"].decode(errors="replace")
+def _apt(*args: str, cwd: str) -> str:
+    done = subprocess.run(["apt-get", *args], cwd=cwd, capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(f"{done.stderr}Run `sudo apt-get update`, then try again.")
+    return done.stdout
 
-    async def says(self, text: str) -> None:
-        """Wait until it has written this to stdout."""
-        with suppress(AssertionError):
-            await until(lambda: text in self.out or self.process.poll() is not None, LIMIT)
-        assert text in self.out, (self.out, self.err, self.process.poll())
 
-    async def ended(self) -> int:
-        """Wait for its end; the exit code, minus n if signal n ended it."""
-        await until(lambda: self.process.poll() is not None, LIMIT)
-        if not self.family():
-            for reader in self._readers:
-                reader.join(timeout=10)
-        return self.process.wait()
+def main() -> None:
+    parser = argparse.ArgumentParser(description=f"Install the programs that tests need into {CACHE}.")
+    parser.add_argument("packages", nargs="*", default=PACKAGES, help=f"default: {' '.join(PACKAGES)}")
+    parser.add_argument("--find", metavar="PROGRAM", help="print the path of a program instead")
+    args = parser.parse_args()
+    if args.find:
+        print(find_program(args.find))
+        return
+    for package in args.packages:
+        if package not in PACKAGES:
+            parser.error(f"unknown package: {package}")
+        if not _is_installed(package):
+            print(f"Installing {package} into {CACHE}", flush=True)
+            shutil.rmtree(CACHE / package, ignore_errors=True)
+            install = _install_from_debian if package in DEBIAN else _install_from_conda_forge
+            install(package)
+            (CACHE / package / "installed").touch()
 
-    def family(self) -> dict[int, str]:
-        """Everyone who carries the mark and lives, itself included."""
-        found = {}
-        for folder in Path("/proc").iterdir():
-            with suppress(OSError):
-                if folder.name.isdigit() and self.mark.encode() in (folder / "environ").read_bytes():
-                    found[int(folder.name)] = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-        return found
+
+if __name__ == "__main__":
+    main()

@@ -1,51 +1,30 @@
-"""A real Prometheus for the tests of metrics, alerts and dashboard; and promtool.
-
-Both come from PATH or from where `make prometheus` puts them. A run without them skips those tests and says why; in CI
-it is a failure on Linux.
-"""
+"""A real Prometheus for the tests of metrics, alerts and dashboard; and promtool."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
-import socket
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.parse
 import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
-import pytest
-
 from support.processes import spawn
-from support.wait import until_sync
+from support.programs import find_program
+from support.servers import free_port
+from support.wait import eventually_sync
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RULES = ROOT / "deploy" / "prometheus" / "aioelect.rules.yml"
 
 
-def program(name: str) -> str:
-    """The path of `prometheus` or `promtool`; skips the test if there is none."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "aioelect" / "prometheus"
-    found = shutil.which(name) or shutil.which(name, path=str(cache))
-    if found is None:
-        why = f"{name} is not on this machine: make prometheus (Debian), or put it into PATH"
-        if os.environ.get("CI") == "true" and sys.platform == "linux":
-            pytest.fail(why)
-        pytest.skip(why)
-    return found
-
-
 def promtool(*args: str, cwd: Path | None = None) -> str:
     """What promtool says; a failure if it doesn't agree."""
-    done = subprocess.run([program("promtool"), *args], cwd=cwd, capture_output=True, text=True, check=False)
+    done = subprocess.run([find_program("promtool"), *args], cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -68,7 +47,7 @@ class Prometheus:
         self._rules = rules
 
     def __enter__(self) -> Self:
-        binary = program("prometheus")
+        binary = find_program("prometheus")
         self._folder = tempfile.TemporaryDirectory(prefix="prometheus-")
         folder = Path(self._folder.name)
         (folder / "rules.yml").write_text(self._rules)
@@ -79,9 +58,7 @@ class Prometheus:
             "scrape_configs": [{"job_name": "workers", "static_configs": [{"targets": targets}]}],
         }
         (folder / "prometheus.yml").write_text(json.dumps(config))  # which is YAML as well
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
+        port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         self._log = (folder / "log").open("wb")
         self._process = spawn(
@@ -95,14 +72,14 @@ class Prometheus:
             stderr=self._log,
         )
         try:
-            until_sync(self._ready, limit=20)
+            eventually_sync(self._ready, timeout=20)
         except AssertionError:
             self._end()
             raise
         self.started = time.time()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._end()
 
     def query(self, expr: str) -> list[dict[str, Any]]:

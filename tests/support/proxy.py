@@ -12,6 +12,9 @@ command name, or a predicate over `Command`. `nth` counts from 1 among what matc
 (None: all). `connection` ties a rule to one connection (`rule.hits[0].connection`). Actions: `delay(seconds)`, `hold()`
 until `release()`, `trickle(seconds)` byte by byte, `drop()`, `cut(reset=False)`.
 
+A rule without a match takes any command. `raw=True` is for other protocols, such as PostgreSQL and HTTP: each chunk of
+bytes, in either direction, is then a `Command` whose only argument is that chunk.
+
 How frames are found: both directions are fed to a `hiredis.Reader` in pieces that end at a line feed. Every RESP frame
 ends in one, so the piece that makes the reader give a value ends that frame, and the raw bytes fed since the last one
 are the frame, byte for byte. Nothing is ever serialised anew.
@@ -36,13 +39,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Protocol, Self
 
 import hiredis
 from redis.asyncio import Redis
 
 from support.rules import Command, Direction, Match, Rule
+from support.servers import free_port
 
 _SUBSCRIPTIONS = {b"subscribe", b"unsubscribe", b"psubscribe", b"punsubscribe", b"ssubscribe", b"sunsubscribe"}
 _MESSAGES = {b"message", b"pmessage", b"smessage"}
@@ -152,7 +155,7 @@ class _Connection:
         parser, rest = hiredis.Reader(notEnoughData=...), bytearray()
         with contextlib.suppress(OSError):
             while data := await reader.read(65536):
-                for value, raw in _frames(parser, rest, data):
+                for value, raw in [([data], data)] if self.proxy.raw else _frames(parser, rest, data):
                     queue.put_nowait((time.monotonic(), value, raw))
         queue.put_nowait(None)
 
@@ -173,7 +176,7 @@ class _Connection:
             if pause is None:
                 continue
             await self._pass()
-            if direction == "request" and command is not None:
+            if direction == "request" and command is not None and not self.proxy.raw:
                 self._waiting.append(_Waiting(command, self._answers(command)))
             size = 1 if pause else len(raw)
             for start in range(0, len(raw), size):
@@ -221,6 +224,8 @@ class _Connection:
 
     def _answered(self, value: Any) -> Command | None:
         """Find the command that a frame answers; for a message or push, a command of that name."""
+        if self.proxy.raw:
+            return Command(tuple(value), self.number)
         kind = value[0] if isinstance(value, list) and value and isinstance(value[0], bytes) else b""
         confirms = kind in _SUBSCRIPTIONS and self._waiting and self._waiting[0].command.name.lower().encode() == kind
         if confirms:
@@ -250,17 +255,17 @@ async def _server_side(
 
 
 class Proxy:
-    """The proxy in the test's own event loop (see the module's words); `tls` makes it speak TLS to the client."""
+    """The proxy in the test's own event loop; `tls` makes it speak TLS to the client."""
 
-    def __init__(self, upstream: Upstream | Path, *, tls: ssl.SSLContext | None = None):
-        self.upstream, self.tls = upstream, tls
+    def __init__(self, upstream: Upstream | Path, *, tls: ssl.SSLContext | None = None, raw: bool = False):
+        self.upstream, self.tls, self.raw = upstream, tls, raw
         self.commands: list[Command] = []
         """Every command seen, in order: for counting round trips."""
         self.rules: list[Rule] = []
         self.errors: list[Exception] = []
         self.accepted = 0
         """Connections accepted so far: the number of the next one."""
-        self.port = 0
+        self.port = free_port()
         self.open = asyncio.Event()
         self._connections: dict[int, tuple[_Connection, asyncio.Task[None]]] = {}
         self._listener: socket.socket | None = None
@@ -273,9 +278,7 @@ class Proxy:
         self._listen()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         self._refuse()
         tasks = [task for _, task in self._connections.values()]
         self._cut(None, reset=False)
@@ -300,11 +303,13 @@ class Proxy:
         """Names of the commands seen, all or only those given: for counting round trips."""
         return [command.name for command in list(self.commands) if not only or command.name in only]
 
-    def request(self, match: Match, *, nth: int = 1, times: int | None = 1, connection: int | None = None) -> Rule:
+    def request(
+        self, match: Match = None, *, nth: int = 1, times: int | None = 1, connection: int | None = None
+    ) -> Rule:
         """Begin a rule for a command on its way to the server."""
         return Rule(self, "request", match, nth, times, connection)
 
-    def reply(self, match: Match, *, nth: int = 1, times: int | None = 1, connection: int | None = None) -> Rule:
+    def reply(self, match: Match = None, *, nth: int = 1, times: int | None = 1, connection: int | None = None) -> Rule:
         """Begin a rule for the answer to a command (or for a message) on its way back."""
         return Rule(self, "reply", match, nth, times, connection)
 
@@ -353,7 +358,6 @@ class Proxy:
         # A plain listening socket: asyncio's Server cannot be closed and opened again without waiting for its clients.
         self._listener = socket.create_server(("127.0.0.1", self.port), backlog=128)
         self._listener.setblocking(False)
-        self.port = self._listener.getsockname()[1]
         self._loop.add_reader(self._listener, self._accept)
 
     def _accept(self) -> None:
@@ -401,18 +405,18 @@ class Proxy:
 class ThreadedProxy:
     """The same proxy with a loop and thread of its own: for tests that block their loop, or have none."""
 
-    def __init__(self, upstream: Upstream | Path, *, tls: ssl.SSLContext | None = None):
+    def __init__(self, upstream: Upstream | Path, *, tls: ssl.SSLContext | None = None, raw: bool = False):
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
-        self._proxy = Proxy(upstream, tls=tls)
+        self._proxy = Proxy(upstream, tls=tls, raw=raw)
 
     def __enter__(self) -> Proxy:
         self._thread.start()
         return asyncio.run_coroutine_threadsafe(self._proxy.__aenter__(), self._loop).result(5)
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         try:
-            asyncio.run_coroutine_threadsafe(self._proxy.__aexit__(kind, error, at), self._loop).result(5)
+            asyncio.run_coroutine_threadsafe(self._proxy.__aexit__(), self._loop).result(5)
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(5)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, Self
 
-from support.wait import until, until_sync
+from support.wait import eventually, eventually_sync
 
 Direction = Literal["request", "reply"]
 
@@ -25,7 +25,7 @@ class Command:
         return self.args[0].decode(errors="replace").upper()
 
 
-Match = str | Callable[[Command], bool]
+Match = str | Callable[[Command], bool] | None
 
 
 class Switchboard(Protocol):
@@ -92,14 +92,14 @@ class Rule:
         self.release()
         self._proxy.run(lambda: self._proxy.rules.remove(self) if self in self._proxy.rules else None)
 
-    async def reached(self, times: int = 1, limit: float = 5.0) -> Command:
+    async def reached(self, times: int = 1, timeout: float = 5.0) -> Command:
         """Wait until the rule has acted `times` times; return the command that it acted on last."""
-        await until(lambda: len(self.hits) >= times, limit)
+        await eventually(lambda: len(self.hits) >= times, timeout)
         return self.hits[times - 1]
 
-    def reached_sync(self, times: int = 1, limit: float = 5.0) -> Command:
+    def reached_sync(self, times: int = 1, timeout: float = 5.0) -> Command:
         """Do the same in a test without an event loop (only with `ThreadedProxy`)."""
-        until_sync(lambda: len(self.hits) >= times, limit)
+        eventually_sync(lambda: len(self.hits) >= times, timeout)
         return self.hits[times - 1]
 
     async def wait_released(self) -> None:
@@ -110,7 +110,9 @@ class Rule:
         """Count the command if it matches, and say whether the rule acts on it; for the proxy."""
         if direction != self._direction or self._connection not in (None, command.connection):
             return False
-        if not (command.name == self._match.upper() if isinstance(self._match, str) else self._match(command)):
+        if isinstance(self._match, str) and command.name != self._match.upper():
+            return False
+        if callable(self._match) and not self._match(command):
             return False
         self._matched += 1
         if self._matched < self._first or (self._last is not None and self._matched > self._last):

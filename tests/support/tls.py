@@ -1,6 +1,6 @@
 """Certificates for tests over TLS.
 
-None of the servers' wheels is built with TLS, so a `Proxy` with `tls=certificates.server` stands before a plain server:
+The embedded server has no TLS, so a `Proxy` with `tls=certificates.server` stands before a plain server:
 what a client sees is the same, and rules work, since the proxy reads what was decrypted.
 """
 

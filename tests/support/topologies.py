@@ -4,24 +4,23 @@ Everything is set up by commands, so no redis-cli is needed and Redis 6.2 will d
 """
 
 from contextlib import ExitStack
-from types import TracebackType
 from typing import Any, Self
 
 import redis
-from redis.asyncio import Redis, RedisCluster, Sentinel
+from redis.asyncio import RedisCluster, Sentinel
 from redis.asyncio.cluster import ClusterNode
 
-from support.servers import Binary, Server, ServerFailed
-from support.wait import until, until_sync
+from support.servers import Server, ServerFailed
+from support.wait import eventually, eventually_sync
 
 SLOTS = 16384
 
 
-def start_replica_of(master: Server, binary: Binary | None = None, **settings: Any) -> Server:
-    """Start a replica, with the same binary unless another is given; return when it is in step; close it yourself."""
-    replica = Server(binary or master.binary, replicaof=f"127.0.0.1 {master.port}", **settings)
+def start_replica_of(master: Server, version: str | None = None, **settings: Any) -> Server:
+    """Start a replica, with the same version unless another is given; return when it is in step; close it yourself."""
+    replica = Server(version=version or master.version, replicaof=f"127.0.0.1 {master.port}", **settings)
     replica.start()
-    until_sync(lambda: _in_step(replica), limit=15)
+    eventually_sync(lambda: _in_step(replica), timeout=15)
     return replica
 
 
@@ -42,7 +41,7 @@ class _Group:
             undo.pop_all()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._stack.close()
 
     def _start(self) -> None:
@@ -56,15 +55,14 @@ class _Group:
 class SentinelGroup(_Group):
     """One master, one replica and three sentinels; blocks for one to three seconds at its start.
 
-    `kill` or `pause` the `master`, then `await promoted()`. The masters' order of failing over is up to the sentinels:
-    they need about two seconds.
+    `kill` or `pause` the `master`, then `await promoted()`. That takes about two seconds.
     """
 
     name = "main"
 
-    def __init__(self, binary: Binary, *, successor: Binary | None = None, **settings: Any):
+    def __init__(self, version: str | None = None, *, successor: str | None = None, **settings: Any):
         super().__init__()
-        self._binary, self._successor, self._settings = binary, successor, settings
+        self._version, self._successor, self._settings = version, successor, settings
         self.master: Server
         self.replica: Server
         self.sentinels: list[Server] = []
@@ -74,13 +72,15 @@ class SentinelGroup(_Group):
         addresses = [("127.0.0.1", sentinel.port) for sentinel in self.sentinels]
         return Sentinel(addresses, **options)  # type: ignore[no-untyped-call,unused-ignore]  # untyped in redis-py
 
-    async def promoted(self, limit: float = 20.0) -> Server:
+    async def promoted(self, timeout: float = 20.0) -> Server:
         """Wait until the replica has become the master and every sentinel says so; return it."""
-        await until(lambda: all(self._has_moved(sentinel) for sentinel in self.sentinels if sentinel.running), limit)
+        await eventually(
+            lambda: all(self._has_moved(sentinel) for sentinel in self.sentinels if sentinel.running), timeout
+        )
         return self.replica
 
     def _start(self) -> None:
-        self.master = self._add(Server(self._binary, **self._settings))
+        self.master = self._add(Server(version=self._version, **self._settings))
         self.master.start()
         self.replica = self._add(start_replica_of(self.master, self._successor, **self._settings))
         lines = (
@@ -89,11 +89,11 @@ class SentinelGroup(_Group):
             f"sentinel failover-timeout {self.name} 3000",
         )
         for _ in range(3):
-            sentinel = self._add(Server(self._binary, *lines, mode="sentinel"))
+            sentinel = self._add(Server(*lines, version=self._version, mode="sentinel"))
             sentinel.start()
             self.sentinels.append(sentinel)
         # Sentinels find each other through the master, every two seconds.
-        until_sync(lambda: all(self._knows_all(sentinel) for sentinel in self.sentinels), limit=20)
+        eventually_sync(lambda: all(self._knows_all(sentinel) for sentinel in self.sentinels), timeout=20)
 
     def _facts(self, sentinel: Server) -> dict[bytes, bytes]:
         words = sentinel.call("SENTINEL", "master", self.name)
@@ -112,9 +112,9 @@ class SentinelGroup(_Group):
 class Cluster(_Group):
     """Three masters and a replica of the first; blocks for two to four seconds at its start."""
 
-    def __init__(self, binary: Binary, **settings: Any):
+    def __init__(self, version: str | None = None, **settings: Any):
         super().__init__()
-        self._binary = binary
+        self._version = version
         self._settings: dict[str, Any] = {
             "cluster_enabled": "yes",
             "cluster_node_timeout": 1000,
@@ -135,10 +135,6 @@ class Cluster(_Group):
         nodes = [ClusterNode("127.0.0.1", node.port) for node in self.nodes]
         return RedisCluster(startup_nodes=nodes, **options)
 
-    def node_client(self, node: Server, **options: Any) -> Redis:
-        """Make a plain client for one node."""
-        return node.client(**options)
-
     def owner(self, key: str) -> Server:
         """Find the node that serves a key now."""
         slot = int(self._any().call("CLUSTER", "KEYSLOT", key))
@@ -151,19 +147,19 @@ class Cluster(_Group):
         """Make a key (or name) that a node serves, by counting up in `pattern`."""
         return next(key for key in (pattern % n for n in range(10_000)) if self.owner(key) is node)
 
-    async def promoted(self, limit: float = 20.0) -> Server:
+    async def promoted(self, timeout: float = 20.0) -> Server:
         """Wait until the replica serves the slots of the first master, for every node that runs."""
-        await until(
+        await eventually(
             lambda: (
                 self.replica.info("replication")["role"] == "master"
                 and all(self._healthy(node) for node in self.nodes if node.running)
             ),
-            limit,
+            timeout,
         )
         return self.replica
 
     def _start(self) -> None:
-        servers = [self._add(Server(self._binary, **self._settings)) for _ in range(4)]
+        servers = [self._add(Server(version=self._version, **self._settings)) for _ in range(4)]
         for server in servers:
             server.start()
         self.masters, self.replica = servers[:3], servers[3]
@@ -173,12 +169,12 @@ class Cluster(_Group):
             master.call("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
         for server in servers[1:]:
             server.call("CLUSTER", "MEET", "127.0.0.1", servers[0].port)
-        until_sync(lambda: all(self._known(server) == 4 for server in servers), limit=20)
+        eventually_sync(lambda: all(self._known(server) == 4 for server in servers), timeout=20)
         first = self.masters[0].call("CLUSTER", "MYID")
         # The replica may have met the first master only by hearsay so far.
-        until_sync(lambda: self._replicates(first), limit=20)
-        until_sync(lambda: _in_step(self.replica) and all(map(self._sees_replica, servers)), limit=20)
-        until_sync(lambda: all(self._healthy(server) for server in servers), limit=20)
+        eventually_sync(lambda: self._replicates(first), timeout=20)
+        eventually_sync(lambda: _in_step(self.replica) and all(map(self._sees_replica, servers)), timeout=20)
+        eventually_sync(lambda: all(self._healthy(server) for server in servers), timeout=20)
         for server in servers:
             self._wait_until_it_hears_all(server)
 
@@ -196,7 +192,7 @@ class Cluster(_Group):
                     silent.pop(message["data"], None)
                 return not silent
 
-            until_sync(hears_all, limit=20)
+            eventually_sync(hears_all, timeout=20)
 
     def _any(self) -> Server:
         return next(node for node in self.nodes if node.running)

@@ -17,42 +17,42 @@ POLL = 0.002, 0.05
 
 
 @overload
-async def until(predicate: Callable[[], Awaitable[T | None]], limit: float = 5.0) -> T: ...
+async def eventually(predicate: Callable[[], Awaitable[T | None]], timeout: float = 5.0) -> T: ...
 @overload
-async def until(predicate: Callable[[], T | None], limit: float = 5.0) -> T: ...
-async def until(predicate: Callable[[], Any], limit: float = 5.0) -> Any:
-    """Return the first truthy result of `predicate` (plain or async); AssertionError after `limit` seconds."""
+async def eventually(predicate: Callable[[], T | None], timeout: float = 5.0) -> T: ...
+async def eventually(predicate: Callable[[], Any], timeout: float = 5.0) -> Any:
+    """Return the first truthy result of `predicate` (plain or async); AssertionError after `timeout` seconds."""
     began = time.monotonic()
     while True:
         result = predicate()
         value = await result if inspect.isawaitable(result) else result
         if value:
             return value
-        await asyncio.sleep(_pause(began, limit, predicate, value))
+        await asyncio.sleep(_pause(began, timeout, predicate, value))
 
 
-def until_sync(predicate: Callable[[], T | None], limit: float = 5.0) -> T:
+def eventually_sync(predicate: Callable[[], T | None], timeout: float = 5.0) -> T:
     """Do the same without an event loop, for fixtures and for tests that block theirs."""
     began = time.monotonic()
     while True:
         value = predicate()
         if value:
             return value
-        time.sleep(_pause(began, limit, predicate, value))
+        time.sleep(_pause(began, timeout, predicate, value))
 
 
-def _pause(began: float, limit: float, predicate: Callable[[], object], last: object) -> float:
+def _pause(began: float, timeout: float, predicate: Callable[[], object], last: object) -> float:
     """Until the next look; AssertionError if the time is up."""
     waited = time.monotonic() - began
-    if waited >= limit:
-        raise AssertionError(_failure(predicate, limit, last))
+    if waited >= timeout:
+        raise AssertionError(_failure(predicate, timeout, last))
     return min(max(POLL[0], waited / 50), POLL[1])
 
 
-def _failure(predicate: Callable[[], object], limit: float, last: object) -> str:
+def _failure(predicate: Callable[[], object], timeout: float, last: object) -> str:
     """Quote the condition's source: a lambda's name says nothing."""
     try:
         text = inspect.getsource(predicate).strip()
     except (OSError, TypeError):
         text = repr(predicate)
-    return f"not true within {limit} s (last seen: {last!r}): {text}"
+    return f"not true within {timeout} s (last seen: {last!r}): {text}"
