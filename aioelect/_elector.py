@@ -1,281 +1,334 @@
-"""`Elector`: lets one copy of a service lead at a time."""
+"""`Elector`: one instance of a service leads at a time."""
 
-from __future__ import annotations
-
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar, Unpack
+from typing import Self, TypeVar
 
-from aioelect._claim.body import Guard
-from aioelect._claim.keeping import Keeper
-from aioelect._claim.session import Options, registry_of
-from aioelect._claim.term import Term, check_function
-from aioelect._claim.timing import Duration
-from aioelect._errors import NotHeld, StoreRejected
-from aioelect._leadership.background import Participant
-from aioelect._leadership.candidacy import Candidacy, Work, run_work
-from aioelect._leadership.fitness import Fitness, Ready
-from aioelect._leadership.following import Following, Leader, LeaderEvent
-from aioelect._leadership.role import RoleStore, StepDownHook, stand_of
-from aioelect._stores.opening import open_session
-from aioelect._stores.registry import Registry
-from aioelect.facts import CandidacyBegan, CandidacyOver, WorkReturned
-
-if TYPE_CHECKING:
-    from aioelect._leadership.stall import OnStall
-    from aioelect._stores.opening import Client
+from aioelect import _leader
+from aioelect._arguments import StoreLike, make_settings
+from aioelect._core import checks
+from aioelect._core.campaign import Campaign, call_work
+from aioelect._core.checks import Duration
+from aioelect._core.log import logger
+from aioelect._core.runner import Runner
+from aioelect._core.settings import Settings, TokenSource
+from aioelect._core.tasks import spawn
+from aioelect._core.term import LockTerm
+from aioelect._leader import Leader, LeaderChanged, TermEnded, TermStarted
+from aioelect._term import Term
+from aioelect.errors import ConfigurationError, NotHeld
+from aioelect.events import Listener
+from aioelect.health import Health
 
 R = TypeVar("R")
 
 
-class Elector(Participant[Candidacy]):
-    """Let one copy of your service lead at a time. If it stops, another takes over.
+class Elector:
+    """Lets one instance of your service lead at a time. If it stops, another takes over.
 
-    There are four ways to use it: `await run(work)` in a process that does nothing else; `async with running(work)`
-    beside an application; `async with lead()` to lead once, in that block; `async with elector` to compete in the
-    background and follow the events with `async for`.
+    Use `run(work)` in a process that does nothing else, `running(work)` beside an application, `lead()` to lead once,
+    or `async with` and `async for` to follow the events. One object does one of these at a time. The model is etcd's
+    `concurrency.Election`. Durations are seconds or timedelta.
 
     Args:
-        redis: your `redis.asyncio.Redis` (also behind Sentinel) or `redis.asyncio.RedisCluster`; or another store, such
-            as a `PostgresStore`.
-        name: what the copies compete for, such as "scheduler": 1 to 200 bytes, no braces, no control characters.
-        ttl: after a crash, another copy takes over within this time; 0.1 s to 24 h. 10 to 30 s suits most
-            services.
-        finish_limit: how long the current job may take to finish when this copy has to stop. 0 cancels the job at once.
+        ttl: after a crash, another instance takes over within this time, 0.1 s to 24 h. 10 to 30 s suits most services.
+        shutdown_timeout: how long the job in hand may take to finish when the leader has to stop. 0 cancels it at once.
             Default: 8 s, or the ttl if that is shorter.
-        info: data that other programs can read while this copy leads, such as its address: a dict of strings, at most
-            1024 bytes as JSON.
-        weight: 0 to 1000. When nobody leads, copies with a higher weight go first.
-        ready: a function, sync or async, that returns whether this copy may lead. It is called at least once a second.
-            A leader that is not ready for a whole ttl steps down. An error, or no answer in time, counts as not ready.
-        before_step_down: an async function that is called with the term before this copy obeys a `step_down()`. It is
-            cancelled after `drain_limit`.
-        on_stall: what to do if the event loop is blocked while this copy leads. "report" logs where it is stuck.
-            "exit" also ends the process with code 70 before another copy may lead. Neither helps against code that
-            holds the GIL.
-        renew_interval, renew_deadline, drain_limit, fence_retention, identity, prefix, observers, tokens: as for
-            `Lease`.
-
-    All durations are seconds (int or float) or timedelta.
+        metadata: what others can read while this instance leads, such as its address; at most 1024 bytes as JSON.
+        store, name, identity, prefix, tokens, listeners: as for `FencedLock`.
 
     Raises:
         ConfigurationError: an argument is refused.
 
     Examples:
-        >>> async with Elector(redis, "scheduler").running(work):  # doctest: +SKIP
-        ...     yield
+        >>> async def work(term: Term) -> None:
+        ...     async for _ in term.every(5):
+        ...         pass  # look for due jobs
+        >>> async with Elector(redis, "scheduler").running(work) as elector:
+        ...     term = await elector.wait_elected()
+        ...     print(elector.is_leader)
+        True
     """
 
     def __init__(
         self,
-        redis: Client,
+        store: StoreLike,
         name: str,
         *,
         ttl: Duration = 15.0,
-        finish_limit: Duration | None = None,
-        info: Mapping[str, str] | None = None,
-        weight: int = 0,
-        ready: Ready | None = None,
-        before_step_down: StepDownHook | None = None,
-        on_stall: OnStall | None = None,
-        **options: Unpack[Options],
+        shutdown_timeout: Duration | None = None,
+        metadata: Mapping[str, str] | None = None,
+        identity: str | None = None,
+        prefix: str | None = None,
+        tokens: TokenSource | None = None,
+        listeners: Iterable[Listener] | None = None,
     ) -> None:
-        super().__init__(name, open_session(redis, name, ttl=ttl, role=True, **options), finish_limit)
-        tell = self._session.observers
-        if on_stall is not None:
-            from aioelect._leadership.stall import StallGuard  # noqa: PLC0415 - few want it
+        self._settings = make_settings(
+            store,
+            name,
+            "election",
+            ttl=ttl,
+            shutdown_timeout=shutdown_timeout,
+            metadata=_leader.encode_metadata({} if metadata is None else metadata),
+            identity=identity,
+            prefix=prefix,
+            tokens=tokens,
+            listeners=listeners,
+        )
+        self._runner = Runner(name)
+        self._campaign = Campaign(self._settings)
+        self._feed: _Feed | None = None
 
-            tell.add(StallGuard(on_stall, tell))
-        stand = stand_of(weight, info, self._session.timing)
-        store = self._session.store
-        registry: Registry | None = getattr(store, "registry", None)
-        for what, wanted in (("weight", weight), ("info", info), ("before_step_down", before_step_down)):
-            if wanted:
-                registry = registry_of(store, what)
-        for what, function in (("before_step_down", before_step_down), ("ready", ready)):
-            if function is not None:
-                check_function(what, function)
-        self._role = None if registry is None else RoleStore(store, registry, stand, tell, before_step_down)
-        self._session.store = self._role or store
-        self._fitness = None if ready is None else Fitness(ready, self._session)
+    def __repr__(self) -> str:
+        return f"<Elector {self._settings.name!r} ttl={self._settings.ttl:g} is_leader={self.is_leader}>"
 
     @property
     def is_leader(self) -> bool:
-        """True while this copy leads. It reads only the local clock, and any thread may ask."""
+        """True while this instance has a valid term. It reads only the local clock, and any thread may ask."""
         return self.term is not None
 
     @property
     def term(self) -> Term | None:
-        """The present term; None while this copy doesn't lead."""
-        terms = [candidacy.term for candidacy in self._active]
-        return next((term for term in terms if term is not None and term.is_leader), None)
+        """The present term, or None while this instance doesn't lead."""
+        term = self._campaign.term
+        return term if term and term.is_valid else None
 
-    @property
-    def is_standing(self) -> bool:
-        """True while this copy competes or leads in the background; False if something has ended that."""
-        return self._background is not None and not self._background.task.done()
-
-    @property
-    def leader(self) -> Leader | None:
-        """Who leads, as last heard in the background; None if nobody does, or nothing was heard yet."""
-        return None if self._background is None else self._background.leader
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. It does no I/O, and any thread may ask."""
+        campaigning, term = self._runner.is_active, self._campaign.term
+        problems = []
+        if error := self._runner.error:
+            problems.append(f"an error has ended the elector: {error}")
+        if term and term.overran:
+            problems.append("the work is still running a ttl after it was cancelled")
+        live = not problems
+        if not campaigning:
+            problems.append("the elector is not running")
+        elif error := term.renewal_error if term else self._campaign.retry.error:
+            problems.append(f"the last request to the store failed: {error.reason}")
+        return Health(live, not problems, self.is_leader, campaigning, tuple(problems))
 
     async def run(self, work: Callable[[Term], Awaitable[R] | AsyncIterator[None]]) -> R | None:
-        """Run `work(term)` whenever this copy leads, and compete again after every loss and `term.resign()`.
+        """Run `work(term)` whenever this instance leads, and campaign again after a loss or `term.resign()`.
 
-        Returns when the work has returned, or after `stop()`, which lets the current job finish. If you cancel it, the
-        work is cancelled at once. The cancellation comes out when the work has ended and another copy may lead.
+        Cancelling this cancels the work at once. The cancellation is raised after the work has ended and the lock has
+        been released. A `StaleToken` from the work counts as a loss.
 
         Args:
-            work: an async function. If it starts something that runs by itself, make it an async generator function
-                with one `yield`, like a pytest fixture: start before the `yield`, stop after it.
+            work: an async function. To start something that runs by itself, pass an async generator function with one
+                `yield`, like a pytest fixture: start before the `yield`, and stop after it.
 
         Returns:
-            What the work returned; None after `stop()`.
+            What the work returned, or None after `stop()`.
 
         Raises:
-            StoreRejected: the store refuses, and has never worked before.
+            StoreRejected: the store refuses, and has never answered this call.
             Exception: what the work raised.
         """
-        check_function("work", work)
-        self._refuse_if_entered()
-        candidacy = Candidacy(self._session, keeps_competing=False)
-        try:
-            return await self._campaign(candidacy, partial(run_work, work))
-        except StoreRejected as error:
-            if not candidacy.served:  # the message says what to change, and a long traceback would hide it
-                error.__traceback__ = None
-            raise
+        checks.function("work", work)
+        campaign = Campaign(self._settings)
+        with self._runner.active(campaign.stop):
+            self._campaign = campaign
+            return await campaign.run(partial(self._work, work), forever=False)
 
     @asynccontextmanager
-    async def running(self, work: Callable[[Term], Awaitable[object] | AsyncIterator[None]]) -> AsyncIterator[Elector]:
-        """Compete while the `async with` block runs, and run `work(term)` whenever this copy leads.
+    async def running(self, work: Callable[[Term], Awaitable[object] | AsyncIterator[None]]) -> AsyncIterator[Self]:
+        """Campaign in the background during an `async with` block, and run `work(term)` whenever this instance leads.
 
-        Entering never waits. Leaving lets the current job finish (`finish_limit`), then cancels the work, waits for it,
-        and hands over. If you cancel the block, or the wait at its end, the work is cancelled at once. You may enter
-        and leave in different tasks.
+        Entering never waits. Leaving gives the work `shutdown_timeout` to finish, cancels it, waits for it, and
+        releases. A cancellation skips the first of these steps. You may enter and leave in different tasks.
 
-        If the work raises, the error is logged and counted, and another copy may lead. This one competes again after a
-        pause that grows to 5 s, or to the ttl if that is shorter. If the work returns, this copy goes on leading, with
-        a WARNING. To start something that runs by itself, pass an async generator function, as for `run()`.
-
-        If the store refuses from the start (a wrong password, a missing right), this copy stops competing, and your
-        application goes on. An ERROR in the log, `is_standing` and `aioelect.health` tell you.
+        If the work raises, that is logged, and this instance campaigns again after a pause of up to 5 s. If it returns,
+        this instance keeps leading, with a warning. If the store refuses from the start, the campaign ends and your
+        application goes on; the log and `health()` say why.
         """
-        check_function("work", work)
-        self._compete(partial(self._lead_on, work))
-        async with self._beside_application():
+        checks.function("work", work)
+
+        async def keep_leading(term: LockTerm) -> None:
+            await self._work(work, term)
+            if not term.stopping:
+                logger.warning("%s: the work has returned, but this instance keeps leading", term.name)
+                await term.wait_stopping()
+
+        self._start(keep_leading)
+        async with self._runner.leaving():
             yield self
 
     @asynccontextmanager
     async def lead(self) -> AsyncIterator[Term]:
-        """Wait until this copy leads, lead while the `async with` block runs, then step down.
+        """Wait until this instance leads, and lead during an `async with` block, which works like that of a lock.
 
-        Entering waits as long as it takes; a cancelled call leaves nothing behind. If leadership is lost, the block is
-        cancelled, and you get LeaseLost. After `term.resign()` the block may finish its current job. Then it is
-        cancelled, and you get no error.
+        After `stop()` or `term.resign()`, the block has `shutdown_timeout` to finish. Then it is cancelled, and ends
+        without an error.
 
         Raises:
-            NotHeld: `stop()` was called before this copy led.
+            LeaseLost: leadership was lost, and the block was cancelled.
+            NotHeld: `stop()` was called before this instance led.
+            StoreRejected: as for `run()`.
         """
-        self._refuse_if_entered()
-        candidacy = Candidacy(self._session, keeps_competing=False)
-        with self._standing(candidacy):
-            keeper = await candidacy.win(partial(self._acquire, candidacy))
-            if keeper is None:
-                raise self._not_standing()
-            with candidacy.leading(keeper):
-                async with Guard(keeper) as term:
+        campaign = Campaign(self._settings)
+        with self._runner.active(campaign.stop), campaign.reported():
+            self._campaign = campaign
+            term = await campaign.win()
+            if term is None:
+                raise self._stopped()
+            with campaign.leading(term):
+                async with AsyncExitStack() as stack:
+                    term.enter_block()
+                    stack.push_async_exit(lambda _type, error, _traceback: term.exit_block(error))
+                    term.start_soon(_leader.obey_step_down, self._settings, term)
                     yield term
 
     async def __aenter__(self) -> Self:
-        """Compete in the background; never waits. Follow it with `async for` or `wait_elected()`."""
-        self._compete(Keeper.wait_for_quit)
+        """Campaign in the background, without waiting. Follow it with `async for` or `wait_elected()`."""
+        self._start(partial(self._work, LockTerm.wait_stopping))
         return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Step down, as on leaving `running()`. The work is what you have started with `term.start_soon()`."""
-        await self._leave(exc)
+        """Resign, as on leaving `running()`. The work is what you have started with `term.start_soon()`."""
+        await self._runner.leave(exc)
 
-    def __aiter__(self) -> AsyncIterator[LeaderEvent]:
-        """Give the present state, then every change. You may have several such loops; leaving one changes nothing."""
-        return Following(self._entered())
+    def __aiter__(self) -> AsyncIterator[TermStarted | TermEnded | LeaderChanged]:
+        """Give the present state, then each change, until the elector stops. Cancelling a wait loses nothing.
+
+        Nothing is queued, so a slow loop may miss whole terms. But each `TermStarted` is followed by its `TermEnded`.
+        """
+        return _Events(self._entered())
 
     async def wait_elected(self) -> Term:
-        """Wait until this copy leads. A cancelled call changes nothing.
+        """Wait until this instance leads, within `running()` or `async with`. Cancelling this changes nothing.
 
         Raises:
             NotHeld: the elector was stopped.
-            Exception: the error that ended it.
+            StoreRejected: the store's refusal has ended the campaign.
         """
-        candidacy = self._entered()
-        term = await candidacy.until(lambda: term if (term := candidacy.term) and term.is_leader else None)
-        if term is None:
-            raise self._not_standing()
+        feed = self._entered()
+        while (term := self.term) is None:
+            if not await feed.wait():
+                raise self._stopped()
         return term
 
-    async def current(self) -> Leader | None:
-        """Ask the store who leads; None if nobody does. Waits for one round trip. You need not enter the elector.
+    def stop(self) -> None:
+        """Stop campaigning, and resign. It never waits and is safe to repeat, so it suits `loop.add_signal_handler`.
+
+        The work has `shutdown_timeout` to finish. This object won't campaign again in this event loop.
 
         Raises:
-            StoreUnavailable: no answer.
-            StoreRejected: the store refuses.
-            ConfigurationError: the store can't tell.
+            ConfigurationError: called outside the event loop.
         """
-        from aioelect._leadership.observing import leadership_of  # noqa: PLC0415 - most electors follow, and don't ask
+        self._runner.stop()
 
-        return (await leadership_of(self._session.store, self._name, "current()")).leader
+    async def leader(self) -> Leader | None:
+        """Ask the store who leads, without campaigning. None if nobody does.
 
-    # -- shared by run(), running(), lead() and 'async with elector'
+        Raises:
+            StoreError: the store didn't answer, or refused.
+        """
+        return await _leader.read_leader(self._settings)
 
-    async def _campaign(self, candidacy: Candidacy, work: Callable[[Keeper], Awaitable[R]]) -> R | None:
-        with self._standing(candidacy):
-            return await candidacy.campaign(partial(self._acquire, candidacy), work)
+    def observe(self) -> AsyncGenerator[Leader | None, None]:
+        """Give the present leader and then each change, without campaigning. None while nobody leads.
 
-    async def _lead_on(self, work: Work[object], keeper: Keeper) -> None:
-        """Do the work of `running()`. If it returns, go on leading without it."""
-        await run_work(work, keeper)
-        if keeper.may_begin:  # otherwise the term was asked to end
-            self._session.observers(WorkReturned(keeper.info))
-            await keeper.wait_for_quit()
+        A slow loop may miss whole terms. If the store stops answering, you get None once the leader's ttl is over.
+        Cancelling a wait ends the generator.
 
-    @contextmanager
-    def _standing(self, candidacy: Candidacy) -> Iterator[None]:
-        tell, who = self._session.observers, (self._name, self._session.identity)
-        with self._stops(candidacy):
-            tell(CandidacyBegan(*who))
-            try:
-                yield
-            finally:
-                tell(CandidacyOver(*who))
+        Raises:
+            StoreRejected: the store refuses, and has never answered this call.
+        """
+        return _leader.observe(self._settings)
 
-    async def _acquire(self, candidacy: Candidacy) -> Keeper:
-        """Wait until this copy leads."""
+    async def request_step_down(self) -> Leader | None:
+        """Ask the present leader to resign, from any process, without waiting for it to do so.
 
-        def acquire() -> Awaitable[Keeper]:  # `ready` may let it begin again, and the store may have served us by then
-            served, on_holder = candidacy.served, candidacy.on_holder
-            return self._session.acquire(None, candidate=True, served=served, on_holder=on_holder)
+        Returns:
+            The leader that was asked, or None if nobody leads.
 
-        keeper = await (acquire() if self._fitness is None else self._fitness.win(acquire))
-        if self._role is not None:
-            self._role.watch_for_requests(keeper)
-        if self._fitness is not None:
-            keeper.start_soon(self._fitness.when_unfit, (keeper.timing.ttl, keeper.quit), watches=True)
-        return keeper
+        Raises:
+            StoreError: the store didn't answer, or refused. As after a cancellation, the request may still arrive.
+            ConfigurationError: the store keeps no records.
+        """
+        return await _leader.request_step_down(self._settings)
 
-    def _compete(self, work: Callable[[Keeper], Awaitable[object]]) -> None:
-        candidacy = Candidacy(self._session)
-        self._enter(candidacy, partial(self._campaign, candidacy, work))
+    async def _work(self, work: Callable[[LockTerm], Awaitable[R] | AsyncIterator[None]], term: LockTerm) -> R | None:
+        term.start_soon(_leader.obey_step_down, self._settings, term)
+        return await call_work(work, term)
 
-    def _not_standing(self) -> NotHeld:
-        return NotHeld(
-            f"this elector was stopped, and no longer competes for {self._name!r}: make another one",
-            name=self._name,
-        )
+    def _start(self, work: Callable[[LockTerm], Awaitable[object]]) -> None:
+        campaign = Campaign(self._settings)
+        task = self._runner.start(partial(campaign.run, work, forever=True), campaign.stop)
+        self._campaign = campaign
+        self._feed = _Feed(self._settings, campaign, self._runner, task)
 
-    def __repr__(self) -> str:
-        return f"<Elector {self._name!r} ttl={self._session.timing.ttl:g} is_leader={self.is_leader}>"
+    def _entered(self) -> "_Feed":
+        if self._feed is None:
+            raise ConfigurationError(f"{self!r} is not running in the background: enter it with `async with` first")
+        return self._feed
+
+    def _stopped(self) -> NotHeld:
+        return NotHeld(f"the elector of {self._settings.name!r} was stopped", name=self._settings.name)
+
+
+class _Feed:
+    """The changing state of a campaign in the background."""
+
+    def __init__(self, settings: Settings, campaign: Campaign, runner: Runner, task: asyncio.Task[None]) -> None:
+        self.campaign = campaign
+        self.leader: Leader | None = None
+        self._settings = settings
+        self._runner = runner
+        self._task = task
+        self._observer: asyncio.Task[None] | None = None
+        task.add_done_callback(self._close)
+
+    def observe_leader(self) -> None:
+        """Keep `leader` up to date. That takes requests, so it begins only when somebody wants to know."""
+        if self._observer is None and not self._task.done():
+            self._observer = spawn(self._observe())
+
+    async def wait(self) -> bool:
+        """Wait for a change. If the campaign is over, raise what has ended it, or return False."""
+        if not self._task.done():
+            return await self.campaign.changed.wait()
+        if self._runner.error:
+            raise self._runner.error
+        return False
+
+    async def _observe(self) -> None:
+        async for leader in _leader.observe(self._settings, reached=True):
+            self.leader = leader
+            self.campaign.changed.notify()
+
+    def _close(self, _: object) -> None:
+        if self._observer:
+            self._observer.cancel()
+        self.campaign.changed.notify()
+
+
+class _Events(AsyncIterator[TermStarted | TermEnded | LeaderChanged]):
+    """Each step compares the present state with what it has reported, so nothing piles up for a slow consumer."""
+
+    def __init__(self, feed: _Feed) -> None:
+        self._feed = feed
+        self._term: LockTerm | None = None
+        self._leader: Leader | None = None
+        feed.observe_leader()
+
+    async def __anext__(self) -> TermStarted | TermEnded | LeaderChanged:
+        while True:
+            term = self._feed.campaign.term
+            if self._term and self._term is not term:
+                ended, self._term = self._term, None
+                return TermEnded(ended, ended.end_reason)
+            if term and not self._term and not term.stopping:
+                self._term = term
+                return TermStarted(term)
+            if self._leader != self._feed.leader:
+                self._leader = self._feed.leader
+                return LeaderChanged(self._leader)
+            if not await self._feed.wait():
+                raise StopAsyncIteration

@@ -1,6 +1,6 @@
 """An event loop whose time jumps to the next timer as soon as nothing is ready: an hour passes in a millisecond.
 
-While the loop runs, the clocks in `_claim/clock.py` follow its time. Each iteration of the loop takes `TURN`, so code
+While the loop runs, the clocks in `_core/clock.py` follow its time. Each iteration of the loop takes `TURN`, so code
 that spins makes time pass, as it does in reality, and a test can measure it. While a thread works for the loop, time
 passes at its real speed.
 """
@@ -15,10 +15,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
-from aioelect._claim import clock
-from aioelect._claim.loop import running_loop, ticker
-from aioelect._claim.timing import Duration, seconds
-from aioelect._errors import ConfigurationError
+from aioelect._core import clock
+from aioelect._core.checks import Duration, seconds
+from aioelect.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from _typeshed import FileDescriptorLike
@@ -115,7 +114,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def suspend(self, duration: float) -> None:
         """See `aioelect.testing.suspend`."""
         self._asleep += duration
-        ticker().rearm()
 
     @contextmanager
     def real_time(self) -> Iterator[None]:
@@ -129,12 +127,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def run_forever(self) -> None:
         """Run the loop. Meanwhile, the clocks of aioelect follow it."""
-        real = clock.now, clock.wall, clock.runs_in_suspend
-        clock.now, clock.wall, clock.runs_in_suspend = self.now, self.wall, False
-        try:
+        with clock.replaced(self.now, self.wall):
             super().run_forever()
-        finally:
-            clock.now, clock.wall, clock.runs_in_suspend = real
 
     def run_in_executor(self, executor, func, *args):  # type: ignore[no-untyped-def,override]
         """Run a function in a thread. Until it has returned, time passes at its real speed."""
@@ -192,7 +186,7 @@ def pause(duration: Duration) -> None:
         >>> pause(0.001)
     """
     length = seconds("duration", duration, least=0.0)
-    loop = running_loop()
+    loop = _running_loop()
     if isinstance(loop, VirtualLoop):
         loop.pause(length)
     else:
@@ -216,10 +210,17 @@ def suspend(duration: Duration) -> None:
 
 def virtual_loop() -> VirtualLoop:
     """Return the running loop, or raise ConfigurationError if it is not a virtual one."""
-    loop = running_loop()
+    loop = _running_loop()
     if isinstance(loop, VirtualLoop):
         return loop
     raise ConfigurationError(
         "this needs virtual time: decorate the test with aioelect.testing.virtual_time, or give VirtualLoop to your "
         "test plugin as the loop factory"
     )
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

@@ -1,0 +1,100 @@
+"""From the arguments that all classes share to the core's `Settings`."""
+
+import inspect
+from collections.abc import Iterable
+
+import redis
+from redis.asyncio import Redis, RedisCluster
+
+from aioelect._core import checks
+from aioelect._core.checks import Duration
+from aioelect._core.release import wait_for_releases
+from aioelect._core.settings import Settings, TokenSource
+from aioelect._core.store import LimitedStore, Store
+from aioelect.errors import ConfigurationError
+from aioelect.events import Kind, Listener
+from aioelect.metrics import default_listeners
+from aioelect.stores.redis import store_for, stores_of
+
+StoreLike = Redis | RedisCluster | Store
+
+_SHUTDOWN_TIMEOUT = 8.0  # Kubernetes gives a pod 30 s for its whole shutdown, and Docker 10 s
+
+
+def make_settings(
+    store: StoreLike,
+    name: str,
+    kind: Kind,
+    *,
+    ttl: Duration,
+    identity: str | None,
+    prefix: str | None,
+    tokens: TokenSource | None,
+    listeners: Iterable[Listener] | None,
+    min_hold: Duration = 0.0,
+    shutdown_timeout: Duration | None = 0.0,
+    metadata: str | None = None,
+    permits: int = 1,
+) -> Settings:
+    """Check the arguments, and fill in their defaults."""
+    ttl = checks.seconds("ttl", ttl, least=0.1, most=86400)
+    opened = open_store(store, prefix)
+    if opened is store and isinstance(opened, LimitedStore):
+        opened.check_ttl(ttl)
+    if tokens is not None:
+        checks.function("tokens", tokens)
+    if shutdown_timeout is None:
+        shutdown_timeout = min(ttl, _SHUTDOWN_TIMEOUT)
+    return Settings(
+        opened,
+        checks.name("name", name),
+        kind,
+        ttl,
+        identity=None if identity is None else checks.text("identity", identity),
+        listeners=default_listeners() if listeners is None else _check_listeners(listeners),
+        tokens=tokens,
+        min_hold=checks.seconds("min_hold", min_hold, most=ttl),
+        shutdown_timeout=checks.seconds("shutdown_timeout", shutdown_timeout),
+        metadata=metadata,
+        permits=permits,
+    )
+
+
+def open_store(store: object, prefix: str | None = None) -> Store:
+    """Return the store of a Redis client, or a store as it is."""
+    if isinstance(store, (Redis, RedisCluster)):
+        return store_for(store, "aioelect" if prefix is None else checks.name("prefix", prefix))
+    if isinstance(store, (redis.Redis, redis.RedisCluster)):
+        message = "store is a blocking Redis client: pass one from redis.asyncio, or use aioelect.blocking"
+        raise ConfigurationError(message, reason="store")
+    if not isinstance(store, Store):  # its value is not shown, since a URL may contain a password
+        message = f"store is a {type(store).__name__}: pass a redis.asyncio client, or a store from aioelect.stores"
+        raise ConfigurationError(message, reason="store")
+    if prefix is not None:
+        message = f"prefix={prefix!r} applies only to a Redis client: pass it to the store instead"
+        raise ConfigurationError(message, reason="prefix")
+    return store
+
+
+async def aclose(store: StoreLike) -> None:
+    """Close the connections that aioelect has opened for a client or store in the running event loop.
+
+    This is optional: they close by themselves when they are unused, and at the end of `asyncio.run()`. It first waits
+    up to 2 s for releases that are under way. Your own client stays open, and you may use it with aioelect again.
+
+    Examples:
+        >>> await aclose(redis)
+    """
+    stores = list[Store](stores_of(store) if isinstance(store, (Redis, RedisCluster)) else [open_store(store)])
+    for opened in stores:
+        await wait_for_releases(opened)
+    for opened in stores:
+        await opened.aclose()
+
+
+def _check_listeners(listeners: object) -> tuple[Listener, ...]:
+    if isinstance(listeners, Iterable):
+        found = tuple(listeners)
+        if all(callable(listener) and not inspect.iscoroutinefunction(listener) for listener in found):
+            return found
+    raise checks.refuse("listeners", listeners, "a list of plain functions that take one event")

@@ -1,1 +1,0 @@
-"""One claim, on any store."""

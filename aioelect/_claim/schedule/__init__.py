@@ -1,1 +1,0 @@
-"""Repeated work: `Term.every()`, `Term.once()` and their schedules."""

@@ -1,0 +1,82 @@
+"""A semaphore on any store: each permit is a lock, and a claim takes the first that is free."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from aioelect._core import clock
+from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store
+
+
+def permit_name(name: str, permit: int) -> str:
+    """Return the name of a permit's lock."""
+    return f"{name}#{permit}"
+
+
+def any_permit(store: Store, permits: int) -> Locking:
+    """Return the requests for one claim on a semaphore."""
+    return store.any_permit(permits) if isinstance(store, PermitStore) else _EachPermit(store, permits)
+
+
+class _EachPermit:
+    """Tries the permits one by one, and waits in the queue of each."""
+
+    def __init__(self, store: Store, permits: int) -> None:
+        self._store = store
+        self._ask_at = [0.0] * permits
+        self._queued: set[int] = set()
+        self._tried = 0  # the permit that we hold, or may hold, is the last that we tried
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        for _ in self._ask_at:
+            permit = self._permit(claim)
+            if self._ask_at[permit] <= clock.now():
+                asked_at = self._ask_at[permit]
+                answer = await self._store.acquire(_for_permit(claim, permit), queue=queue, timeout=timeout)
+                if isinstance(answer, Granted):
+                    await self._leave_other_queues(claim, timeout)
+                    return answer._replace(permit=permit)
+                if queue:
+                    self._queued.add(permit)
+                if self._ask_at[permit] == asked_at:  # otherwise a hint has come meanwhile
+                    self._ask_at[permit] = clock.now() + min(answer.remaining, claim.ttl)
+            self._tried += 1
+        return Held(max(0.0, min(self._ask_at) - clock.now()))
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        return await self._store.renew(_for_permit(claim, self._permit(claim)), timeout=timeout)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        releasing = self._store.release(
+            _for_permit(claim, self._permit(claim)), again=again, keep=keep, timeout=timeout
+        )
+        held, _ = await asyncio.gather(releasing, self._leave_other_queues(claim, timeout))
+        return held
+
+    @contextmanager
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
+        def on_hint(permit: int, seconds: float) -> None:
+            self._ask_at[permit] = clock.now()
+            hint(seconds)
+
+        with ExitStack() as stack:
+            for permit in range(len(self._ask_at)):
+                stack.enter_context(
+                    self._store.watch(permit_name(name, permit), partial(on_hint, permit), waiter=waiter)
+                )
+            yield
+
+    def _permit(self, claim: Claim) -> int:
+        # Waiters begin at different permits, so that they rarely collide.
+        return (int(claim.waiter, 16) + self._tried) % len(self._ask_at)
+
+    async def _leave_other_queues(self, claim: Claim, timeout: float) -> None:
+        others = [_for_permit(claim, permit) for permit in self._queued - {self._permit(claim)}]
+        # Errors don't matter: a place that is left behind costs one reservation.
+        await asyncio.gather(*(self._store.release(other, timeout=timeout) for other in others), return_exceptions=True)
+        self._queued.clear()
+
+
+def _for_permit(claim: Claim, permit: int) -> Claim:
+    return claim._replace(name=permit_name(claim.name, permit))

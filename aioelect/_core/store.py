@@ -1,0 +1,160 @@
+"""What a store does. `aioelect.stores` exports these names, and `stores/memory.py` is the shortest example."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol, runtime_checkable
+
+Hint = Callable[[float], None]
+"""Tells a watcher to look again within so many seconds. A lost or false hint costs time, never safety."""
+
+
+class Claim(NamedTuple):
+    """One acquisition. All its requests carry the same claim.
+
+    Attributes:
+        name: the name of the lock.
+        owner: 32 random hex digits that prove the lock. Keep them out of logs and messages.
+        ttl: seconds.
+        identity: the name of the instance.
+        waiter: 16 hex digits that stand for this process in the name's queue. Successive claims may share them.
+        metadata: a leader's metadata as JSON. None if this is not an election.
+    """
+
+    name: str
+    owner: str
+    ttl: float
+    identity: str
+    waiter: str
+    metadata: str | None = None
+
+    def __repr__(self) -> str:
+        return f"<Claim {self.name!r} identity={self.identity!r} ttl={self.ttl:g}>"
+
+
+class Holder(NamedTuple):
+    """Who holds a name, and for how many more seconds unless it renews. None for what the store doesn't know."""
+
+    identity: str | None
+    token: int | None
+    remaining: float | None
+    metadata: str | None = None
+
+
+class Granted(NamedTuple):
+    """The claim holds the name for at least a ttl from when the request was sent.
+
+    Attributes:
+        token: higher than that of every earlier term of this name. None if the store makes no tokens.
+        permit: which permit of a semaphore this is.
+        lost: a future that the store completes if it learns of a loss between two renewals.
+    """
+
+    token: int | None
+    permit: int = 0
+    lost: asyncio.Future[None] | None = None
+
+
+class Held(NamedTuple):
+    """The name is held by another claim, or reserved for another waiter.
+
+    Attributes:
+        remaining: seconds after which to ask again, even without a hint.
+        identity: of the holder, if there is one and the store knows it.
+        abandoned: the holder seems dead, but the store can be sure only after `remaining`. The caller then waits for
+            that once, even beyond its `wait`.
+    """
+
+    remaining: float
+    identity: str | None = None
+    abandoned: bool = False
+
+
+class Locking(Protocol):
+    """The requests in the life of one lock."""
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        """Take the name if it is free, or restart the ttl if this claim has it already.
+
+        Otherwise, with `queue`, a store that keeps its waiters in order adds `claim.waiter`.
+        """
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        """Restart the ttl. Return False, and change nothing, if the claim doesn't hold the name."""
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        """Free the name if the claim holds it, and leave the queue. Return whether it held the name.
+
+        This also undoes an `acquire` that failed or was cancelled, so it should not overtake that request.
+
+        Args:
+            claim: what to release.
+            again: another claim of `claim.waiter` follows at once. It keeps the turn, or the place in the queue.
+            keep: leave the name taken for at least this many seconds, and at most a ttl.
+            timeout: seconds.
+        """
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[object]:
+        """Call `hint` when the name is released, or granted in an election. Never waits or raises.
+
+        With `waiter`, only the chances of that waiter matter. The caller may have asked just before it began to watch,
+        so also give a hint whenever a change may have been missed: once the watch is established, and regularly while
+        it doesn't work. An expiry needs no hint.
+        """
+
+
+@runtime_checkable
+class Store(Locking, Protocol):
+    """What records locks.
+
+    Each request takes at most `timeout` seconds, and is safe to repeat. The caller retries; the store doesn't. A request
+    that is cancelled, or raises `StoreUnavailable`, may still be carried out. `StoreRejected` is for what no retry will
+    fix. A store is hashable, does no I/O when it is made, and works in several event loops.
+    """
+
+    async def holder(self, name: str, *, timeout: float) -> Holder | None:
+        """Return who holds the name. None if it is free, or only reserved."""
+
+    async def aclose(self) -> None:
+        """Close the connections of the running event loop. The store may be used again."""
+
+
+@runtime_checkable
+class RecordStore(Store, Protocol):
+    """A store that also keeps small texts: a job's last run, a request to step down, the members of a group.
+
+    Records don't expire, and their names are separate from those of locks.
+    """
+
+    async def read_record(self, name: str, *, timeout: float) -> str | None:
+        """Return the record, or None if there is none."""
+
+    async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
+        """Compare and set: write the record if it is `expected` (None: missing). Return whether it was written."""
+
+    def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[object]:
+        """Call `hint` when the record is written, by the rules of `watch`."""
+
+
+@runtime_checkable
+class ListingStore(Store, Protocol):
+    """A store that can list its locks."""
+
+    async def names(self, *, timeout: float) -> Sequence[str]:
+        """Return the names that are held. Some may be free again by now."""
+
+
+@runtime_checkable
+class PermitStore(Store, Protocol):
+    """A store that finds a semaphore's free permit faster than by trying each."""
+
+    def any_permit(self, permits: int) -> Locking:
+        """Return the requests for one claim on a semaphore. They take one of the locks "name#0", "name#1", ..."""
+
+
+@runtime_checkable
+class LimitedStore(Store, Protocol):
+    """A store that doesn't support every ttl."""
+
+    def check_ttl(self, ttl: float) -> None:
+        """Raise ConfigurationError if the store can't keep its promises with this ttl."""

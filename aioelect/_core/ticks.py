@@ -1,0 +1,36 @@
+"""The iterator behind `Term.every()`."""
+
+import asyncio
+import math
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from aioelect._core import checks, clock
+
+
+class Ticks(AsyncIterator[None]):
+    """Steps at a fixed rate. It is no generator, so cancelling the wait for a step doesn't end the loop."""
+
+    def __init__(
+        self,
+        wait_stopping: Callable[[float], Awaitable[bool]],
+        interval: checks.Duration,
+        jitter: checks.Duration,
+        missed: str,
+        *,
+        immediately: bool,
+    ) -> None:
+        if missed not in ("skip", "catch_up"):
+            raise checks.refuse("missed", missed, "'skip' or 'catch_up'")
+        self._wait_stopping = wait_stopping
+        self._interval = checks.seconds("interval", interval, least=0.001)
+        self._jitter = checks.seconds("jitter", jitter, most=self._interval)
+        self._skip = missed == "skip"
+        self._due = clock.now() + (0 if immediately else self._interval)
+
+    async def __anext__(self) -> None:
+        await asyncio.sleep(0)  # if the work has just been cancelled, let that arrive here, and not in its clean-up
+        if await self._wait_stopping(self._due + random.uniform(0, self._jitter) - clock.now()):
+            raise StopAsyncIteration
+        missed = max(0, math.floor((clock.now() - self._due) / self._interval)) if self._skip else 0
+        self._due += (missed + 1) * self._interval

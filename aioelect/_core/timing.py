@@ -1,0 +1,46 @@
+"""The times that follow from a ttl, in seconds.
+
+Counted from when the last confirmed request was sent:
+
+    0            1/3                          0.8          1 ttl
+    |-------------|---------|---------|--------|-----------|
+                  renew     2nd try   3rd try  work is     another instance
+                                               cancelled   may get the lock
+"""
+
+import random
+
+RENEW_AT = 1 / 3
+DEADLINE_AT = 0.8
+RELEASE_TIMEOUT = 2.0
+EXPIRY_LAG = 0.002  # a store frees a name about a millisecond after its ttl
+
+
+def renewal_timeout(ttl: float) -> float:
+    """Short enough for three tries and their pauses before the deadline."""
+    return min(0.14 * ttl, 5.0)
+
+
+def renewal_pause(ttl: float) -> float:
+    """The pause after a failed renewal."""
+    return random.uniform(0.5, 1) * min(0.02 * ttl, 1.0)
+
+
+def request_timeout(ttl: float) -> float:
+    """For requests that race no deadline. Even with a short ttl, they get enough time to connect."""
+    return max(renewal_timeout(ttl), 1.0)
+
+
+def backoff(ttl: float, failures: int) -> float:
+    """A pause that doubles with each failure in a row, with jitter."""
+    return random.uniform(0.5, 1) * min(0.025 * 2.0 ** min(failures, 10), ttl, 5.0)
+
+
+def grace(ttl: float, *, lost: bool) -> float:
+    """How long cancelled work may clean up undisturbed. After a loss: at most half of what the lock has left."""
+    return min(ttl / 10, 1.0) if lost else ttl / 3
+
+
+def resign_pause(ttl: float) -> float:
+    """How long an elector that has resigned lets the others go first."""
+    return min(ttl / 3, 5.0)

@@ -1,1 +1,0 @@
-"""What only elections and partitions need; locks do without."""

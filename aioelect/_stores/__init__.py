@@ -1,1 +1,0 @@
-"""The stores: Redis, a cluster, Redis with replicas that confirm, a majority of masters, PostgreSQL, etcd."""

@@ -1,1 +1,0 @@
-"""The store on Redis: connections, scripts and notices."""

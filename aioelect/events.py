@@ -1,0 +1,131 @@
+"""What aioelect reports to its `listeners`.
+
+A listener is a function that takes one event. It runs in the event loop, so it must not block. If it raises, the error
+is logged, and the lock is not affected.
+
+Examples:
+    >>> async with FencedLock(redis, "stock", listeners=[lambda event: print(type(event).__name__)]):
+    ...     pass
+    Acquired
+    Ended
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+from aioelect._term import Term
+from aioelect.errors import LeaseLost, StoreError
+
+__all__ = [
+    "Acquired",
+    "CampaignChanged",
+    "Ended",
+    "Event",
+    "Listener",
+    "Lost",
+    "Renewed",
+    "RequestFailed",
+    "WorkFailed",
+    "WorkOverran",
+]
+
+Kind = Literal["lock", "semaphore", "election", "partition", "job"]
+Request = Literal["acquire", "renew", "release", "holder", "record"]
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """Base class of all events.
+
+    Attributes:
+        name: the name of the lock.
+        kind: what the lock is for: "lock", "semaphore", "election", "partition" or "job".
+    """
+
+    name: str
+    kind: Kind
+
+
+Listener = Callable[[Event], object]
+
+
+@dataclass(frozen=True, slots=True)
+class Acquired(Event):
+    """A term has begun.
+
+    Attributes:
+        waited: seconds that the acquisition took.
+        failover: if the previous holder's lock expired, about how many seconds ago it was last renewed. Otherwise None.
+    """
+
+    term: Term
+    waited: float
+    failover: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Renewed(Event):
+    """The store has confirmed a renewal."""
+
+    term: Term
+
+
+@dataclass(frozen=True, slots=True)
+class RequestFailed(Event):
+    """A request to the store has failed.
+
+    Attributes:
+        request: "acquire", "renew", "release", "holder" or "record".
+        failures: how many have failed in a row, including this one.
+    """
+
+    request: Request
+    error: StoreError
+    failures: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lost(Event):
+    """A lock is lost, and its work is being cancelled. `Ended` follows when the work is done."""
+
+    term: Term
+    error: LeaseLost
+
+
+@dataclass(frozen=True, slots=True)
+class Ended(Event):
+    """A term and all its work have ended.
+
+    Attributes:
+        held: seconds from the grant to the end of the work.
+        reason: "released", or the `reason` of the `LeaseLost`.
+        already_lost: True if the release found the lock gone, so another holder may have worked at the same time.
+    """
+
+    term: Term
+    held: float
+    reason: str
+    already_lost: bool
+
+
+@dataclass(frozen=True, slots=True)
+class WorkFailed(Event):
+    """A leader's work, or a task of `start_soon()`, has raised."""
+
+    error: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class WorkOverran(Event):
+    """Work is still running a ttl after it was cancelled. Its lock is left to expire."""
+
+    term: Term
+
+
+@dataclass(frozen=True, slots=True)
+class CampaignChanged(Event):
+    """This instance has started (`active`) or stopped campaigning, with a ttl of `ttl` seconds."""
+
+    active: bool
+    ttl: float

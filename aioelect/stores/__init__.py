@@ -1,0 +1,60 @@
+"""The stores, and the protocol for writing your own. Pass a store wherever a Redis client goes."""
+
+import importlib
+from typing import TYPE_CHECKING
+
+from aioelect._core.store import (
+    Claim,
+    Granted,
+    Held,
+    Holder,
+    LimitedStore,
+    ListingStore,
+    Locking,
+    PermitStore,
+    RecordStore,
+    Store,
+)
+from aioelect.stores.memory import MemoryStore
+
+__all__ = [
+    "AdvisoryStore",
+    "Claim",
+    "EtcdStore",
+    "Granted",
+    "Held",
+    "Holder",
+    "KubernetesStore",
+    "LimitedStore",
+    "ListingStore",
+    "Locking",
+    "MemoryStore",
+    "PermitStore",
+    "PostgresStore",
+    "RecordStore",
+    "Store",
+]
+
+# These need an optional dependency. Each folder has the name of its extra.
+_EXTRAS = {
+    "AdvisoryStore": "postgres",
+    "PostgresStore": "postgres",
+    "EtcdStore": "etcd",
+    "KubernetesStore": "kubernetes",
+}
+
+if TYPE_CHECKING:
+    from aioelect.stores.etcd import EtcdStore
+    from aioelect.stores.kubernetes import KubernetesStore
+    from aioelect.stores.postgres import AdvisoryStore, PostgresStore
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in _EXTRAS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        try:
+            return getattr(importlib.import_module(f"{__name__}.{_EXTRAS[name]}"), name)
+        except ModuleNotFoundError as error:
+            raise ImportError(
+                f"{name} needs {error.name}: install aioelect with the extra [{_EXTRAS[name]}]"
+            ) from error

@@ -1,0 +1,75 @@
+"""Connections belong to one event loop, but a store may be used in many."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from aioelect._core.tasks import spawn
+
+T = TypeVar("T")
+
+
+@dataclass
+class _Open(Generic[T]):
+    resource: T
+    lifetime: AsyncGenerator[None, None]
+    users: int = 0
+    used: bool = True  # since the last look
+
+
+class PerLoop(Generic[T]):
+    """Keeps one resource for each event loop, and closes it when it is idle or `asyncio.run()` ends.
+
+    Args:
+        make: returns a new resource, without I/O.
+        close: closes it, promptly even if the server is silent.
+        idle: the resource is closed after one to two times this many seconds without use.
+    """
+
+    def __init__(self, make: Callable[[], T], close: Callable[[T], Awaitable[object]], *, idle: float = 10.0) -> None:
+        self._make = make
+        self._close = close
+        self._idle = idle
+        self._open: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
+
+    @contextmanager
+    def use(self) -> Iterator[T]:
+        """Give the resource of the running loop. It doesn't count as idle during the `with` block."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._open:
+            self._open[loop] = _Open(self._make(), self._lifetime(loop))
+            # Run it up to its `yield`. From then on the loop knows it, and closes it after the last task has ended.
+            with suppress(StopIteration):
+                self._open[loop].lifetime.asend(None).send(None)
+        entry = self._open[loop]
+        entry.users += 1
+        try:
+            yield entry.resource
+        finally:
+            entry.users -= 1
+            entry.used = True
+
+    async def aclose(self) -> None:
+        """Close the resource of the running loop. The next use makes a new one."""
+        if entry := self._open.get(asyncio.get_running_loop()):
+            await entry.lifetime.aclose()
+
+    async def _lifetime(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+        """A generator, not a task: `asyncio.run()` cancels all tasks at once, and some still have locks to release."""
+        entry = self._open[loop]
+        reaper = spawn(self._close_when_idle(entry))
+        try:
+            yield
+        finally:
+            del self._open[loop]
+            if reaper is not asyncio.current_task():
+                reaper.cancel()
+            await self._close(entry.resource)
+
+    async def _close_when_idle(self, entry: _Open[T]) -> None:
+        while entry.users or entry.used:
+            entry.used = False
+            await asyncio.sleep(self._idle)
+        await entry.lifetime.aclose()

@@ -1,0 +1,158 @@
+"""Locks in the memory of one process, for tests."""
+
+import asyncio
+import itertools
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import NamedTuple
+
+from aioelect._core import clock
+from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+
+_RESERVATION = 0.1
+
+
+class _Lock(NamedTuple):
+    claim: Claim
+    token: int
+    expires_at: float
+
+
+class _Reservation(NamedTuple):
+    waiter: str
+    expires_at: float
+
+
+class MemoryStore:
+    """A store for unit tests. It needs no server, follows virtual time, and serves waiters in order.
+
+    Examples:
+        >>> async with FencedLock(MemoryStore(), "stock") as term:
+        ...     print(term.token)
+        1
+    """
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()  # event loops in several threads may share a store
+        self._tokens = itertools.count(1)
+        self._locks: dict[str, _Lock | _Reservation] = {}
+        self._queues: dict[str, list[str]] = {}
+        self._records: dict[str, str] = {}
+        self._watchers: dict[tuple[str, str], list[tuple[asyncio.AbstractEventLoop, Hint]]] = {}
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        """See `Store`."""
+        await asyncio.sleep(0)  # as with a real store, other tasks run meanwhile
+        with self._mutex:
+            match self._find(claim.name):
+                case _Lock() as lock if lock.claim.owner == claim.owner:
+                    token = lock.token
+                case None | _Reservation(waiter=claim.waiter):
+                    token = next(self._tokens)
+                case other:
+                    if queue and claim.waiter not in self._queues.setdefault(claim.name, []):
+                        self._queues[claim.name].append(claim.waiter)
+                    return Held(
+                        other.expires_at - clock.now(), other.claim.identity if isinstance(other, _Lock) else None
+                    )
+            self._locks[claim.name] = _Lock(claim, token, clock.now() + claim.ttl)
+            self._leave_queue(claim.name, claim.waiter)
+            self._notify("lock", claim.name)
+            return Granted(token)
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        """See `Store`."""
+        await asyncio.sleep(0)
+        with self._mutex:
+            return self._expire_in(claim, claim.ttl)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        """See `Store`."""
+        await asyncio.sleep(0)
+        with self._mutex:
+            name, held = claim.name, self._expire_in(claim, keep)
+            if not again:
+                self._leave_queue(name, claim.waiter)
+            match self._find(name):
+                case None | _Reservation(waiter=claim.waiter):
+                    self._locks.pop(name, None)
+                    if name in self._queues:
+                        first = claim.waiter if again else self._queues[name][0]
+                        self._leave_queue(name, first)
+                        self._locks[name] = _Reservation(first, clock.now() + _RESERVATION)
+            self._notify("lock", name)
+            return held
+
+    async def holder(self, name: str, *, timeout: float) -> Holder | None:
+        """See `Store`."""
+        await asyncio.sleep(0)
+        lock = self._find(name)
+        if not isinstance(lock, _Lock):
+            return None
+        return Holder(lock.claim.identity, lock.token, lock.expires_at - clock.now(), lock.claim.metadata)
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        """See `Store`."""
+        return self._watch("lock", name, hint)
+
+    async def aclose(self) -> None:
+        """Do nothing, since there are no connections."""
+
+    async def names(self, *, timeout: float) -> Sequence[str]:
+        """See `ListingStore`."""
+        return [name for name in list(self._locks) if isinstance(self._find(name), _Lock)]
+
+    async def read_record(self, name: str, *, timeout: float) -> str | None:
+        """See `RecordStore`."""
+        await asyncio.sleep(0)
+        return self._records.get(name)
+
+    async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
+        """See `RecordStore`."""
+        await asyncio.sleep(0)
+        with self._mutex:
+            if self._records.get(name) != expected:
+                return False
+            self._records[name] = value
+            self._notify("record", name)
+            return True
+
+    def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
+        """See `RecordStore`."""
+        return self._watch("record", name, hint)
+
+    def _find(self, name: str) -> _Lock | _Reservation | None:
+        found = self._locks.get(name)
+        return found if found and found.expires_at > clock.now() else None
+
+    def _expire_in(self, claim: Claim, seconds: float) -> bool:
+        lock = self._find(claim.name)
+        if not isinstance(lock, _Lock) or lock.claim.owner != claim.owner:
+            return False
+        self._locks[claim.name] = lock._replace(expires_at=clock.now() + seconds)
+        return True
+
+    def _leave_queue(self, name: str, waiter: str) -> None:
+        if others := [other for other in self._queues.pop(name, ()) if other != waiter]:
+            self._queues[name] = others
+
+    @contextmanager
+    def _watch(self, kind: str, name: str, hint: Hint) -> Iterator[None]:
+        watcher = asyncio.get_running_loop(), hint
+        with self._mutex:
+            watchers = self._watchers.setdefault((kind, name), [])
+            watchers.append(watcher)
+        hint(0)
+        try:
+            yield
+        finally:
+            with self._mutex:
+                watchers.remove(watcher)
+                if not watchers:
+                    del self._watchers[kind, name]
+
+    def _notify(self, kind: str, name: str) -> None:
+        for loop, hint in self._watchers.get((kind, name), ()):
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(hint, 0)
