@@ -7,6 +7,7 @@ from aioelect._arguments import aclose
 from aioelect._elector import Elector
 from aioelect._leader import Leader, LeaderChanged, TermEnded, TermStarted
 from aioelect._lock import FencedLock, Lease, Semaphore
+from aioelect._partitions import Partition, Partitions
 from aioelect._term import Term
 from aioelect.errors import (
     AioelectError,
@@ -33,6 +34,8 @@ __all__ = [
     "LeaseLost",
     "NotAcquired",
     "NotHeld",
+    "Partition",
+    "Partitions",
     "Semaphore",
     "StaleToken",
     "StoreError",

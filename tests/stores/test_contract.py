@@ -1,0 +1,230 @@
+"""What every store must do, and that each primitive works on it."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+
+import pytest
+
+from aioelect import Elector, FencedLock, Lease, Partitions, Semaphore, stores
+from aioelect.stores import Claim, Granted, Held, ListingStore, RecordStore, Store
+from aioelect.testing import Faults
+from support.programs import REDIS_VERSIONS
+from support.wait import eventually
+
+TIMEOUT = 10
+LONG = 30  # a ttl that no test waits for
+SHORT = 2
+
+WITH_RECORDS = ["memory", "redis", *REDIS_VERSIONS, "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
+EXPIRING = [*WITH_RECORDS]
+ALL = [*EXPIRING, "advisory"]
+
+NewStore = Callable[[], Store]
+
+
+def on(kinds: list[str]) -> pytest.MarkDecorator:
+    quick = ("memory", "redis")
+    return pytest.mark.parametrize(
+        "kind", [k if k in quick else pytest.param(k, marks=pytest.mark.full) for k in kinds]
+    )
+
+
+@pytest.fixture
+def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
+    """Makes stores on the same servers, each like a process of its own."""
+    fixture = request.getfixturevalue
+    match kind:
+        case "memory":
+            memory = stores.MemoryStore()
+            return lambda: Faults(memory)
+        case "postgres" | "advisory":
+            url = fixture("postgres")
+            return lambda: stores.PostgresStore(url) if kind == "postgres" else stores.AdvisoryStore(url)
+        case "etcd":
+            urls = fixture("etcd").urls
+            return lambda: stores.EtcdStore(urls)
+        case "kubernetes":
+            raise NotImplementedError("helper kube adds this")
+        case "sentinel" | "cluster":
+            servers = fixture(f"shared_{kind}")
+        case _:
+            servers = fixture("shared_servers")(None if kind == "redis" else kind)
+    return lambda: stores.RedisStore(servers.client())
+
+
+@pytest.fixture
+async def new_store(factory: NewStore) -> AsyncIterator[NewStore]:
+    async with AsyncExitStack() as stack:
+
+        def new() -> Store:
+            store = factory()
+            stack.push_async_callback(store.aclose)
+            return store
+
+        yield new
+
+
+@pytest.fixture
+def store(new_store: NewStore) -> Store:
+    return new_store()
+
+
+def new_claim(name: str, ttl: float = LONG) -> Claim:
+    return Claim(name, secrets.token_hex(16), ttl, "pod ä:1", secrets.token_hex(8))
+
+
+async def ask(store: Store, claim: Claim) -> Granted | Held:
+    return await store.acquire(claim, queue=False, timeout=TIMEOUT)
+
+
+async def take(store: Store, claim: Claim) -> int:
+    answer = await ask(store, claim)
+    assert isinstance(answer, Granted)
+    return answer.token or 0
+
+
+@on(ALL)
+async def test_only_the_owner_counts(store: Store, name: str) -> None:
+    ours, theirs = new_claim(name), new_claim(name)
+    await take(store, ours)
+    assert isinstance(await ask(store, theirs), Held)
+    assert not await store.renew(theirs, timeout=TIMEOUT)
+    assert not await store.release(theirs, timeout=TIMEOUT)
+    assert await store.renew(ours, timeout=TIMEOUT)
+    assert await store.release(ours, timeout=TIMEOUT)
+    assert not await store.renew(ours, timeout=TIMEOUT)
+    await take(store, theirs)
+    assert not await store.release(ours, timeout=TIMEOUT)
+    assert await store.release(theirs, timeout=TIMEOUT)
+
+
+@on(ALL)
+async def test_acquire_is_safe_to_repeat(store: Store, name: str) -> None:
+    claim = new_claim(name)
+    assert await take(store, claim) <= await take(store, claim)
+    assert await store.release(claim, timeout=TIMEOUT)
+    assert await store.holder(name, timeout=TIMEOUT) is None
+
+
+@on(ALL)
+async def test_similar_names_are_apart(store: Store, name: str) -> None:
+    for suffix in "", ":a", "-a", ":A", "/a", ":fence", " ü*'":
+        await take(store, new_claim(name + suffix))
+
+
+@on(EXPIRING)
+async def test_expiry(new_store: NewStore, name: str) -> None:
+    loop, store, dead = asyncio.get_running_loop(), new_store(), new_claim(name, SHORT)
+    began = loop.time()
+    token = await take(store, dead)
+    async with FencedLock(new_store(), name, wait=20) as term:
+        assert loop.time() - began >= SHORT - 0.002
+        assert term.token > token
+        assert not await store.renew(dead, timeout=TIMEOUT)
+
+
+@on(EXPIRING)
+async def test_holder(new_store: NewStore, name: str) -> None:
+    token = await take(new_store(), new_claim(name)._replace(metadata='{"url":"a b"}'))
+    other = new_store()
+    holder = await other.holder(name, timeout=TIMEOUT)
+    assert holder and holder._replace(remaining=None) == ("pod ä:1", token, None, '{"url":"a b"}')
+    assert holder.remaining and 0 < holder.remaining <= LONG + 1
+    if isinstance(other, ListingStore):
+        assert name in await other.names(timeout=TIMEOUT)
+
+
+@on(ALL)
+async def test_min_hold(new_store: NewStore, name: str) -> None:
+    async with FencedLock(new_store(), name, ttl=LONG, min_hold=LONG):
+        pass
+    assert await Lease(new_store(), name).try_acquire() is None
+
+
+@on(ALL)
+async def test_contention(new_store: NewStore, name: str, kind: str) -> None:
+    """Waiters are woken long before a ttl is over, holders never overlap, and tokens rise."""
+    tokens: list[int] = []
+
+    async def hold(store: Store) -> None:
+        async with FencedLock(store, name, ttl=LONG) as term:
+            before = len(tokens)
+            await asyncio.sleep(0.01)
+            assert len(tokens) == before
+            tokens.append(before if kind == "advisory" else term.token)
+
+    async with asyncio.timeout(LONG / 2):
+        await asyncio.gather(*map(hold, [new_store() for _ in range(3)] * 5))
+    assert tokens == sorted(set(tokens))
+
+
+@on(ALL)
+async def test_busy_process_starves_nobody(new_store: NewStore, name: str) -> None:
+    busy, started, served = FencedLock(new_store(), name), asyncio.Event(), False
+
+    async def hog() -> None:
+        while not served:
+            async with busy:
+                started.set()
+                await asyncio.sleep(0.01)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(3):
+            group.create_task(hog())
+        await started.wait()
+        async with FencedLock(new_store(), name, wait=20):
+            served = True
+
+
+@on(ALL)
+async def test_semaphore(new_store: NewStore, name: str) -> None:
+    terms = [await Semaphore(new_store(), name, 3, ttl=LONG, wait=0).acquire() for _ in range(3)]
+    assert {term.permit for term in terms} == {0, 1, 2}
+    fourth = asyncio.create_task(Semaphore(new_store(), name, 3, ttl=LONG).acquire())
+    await asyncio.sleep(0.2)
+    assert not fourth.done()
+    await terms[1].release()
+    terms.append(await asyncio.wait_for(fourth, LONG / 2))
+    assert terms[3].permit == terms[1].permit
+    await terms[3].renew()
+    for term in terms:
+        assert await term.release()
+
+
+@on(WITH_RECORDS)
+async def test_records(store: RecordStore, name: str) -> None:
+    assert await store.read_record(name, timeout=TIMEOUT) is None
+    assert not await store.write_record(name, "b", expected="a", timeout=TIMEOUT)
+    for expected in None, "ä":
+        won = await asyncio.gather(
+            *(store.write_record(name, str(n), expected=expected, timeout=TIMEOUT) for n in range(5))
+        )
+        assert sum(won) == 1
+        assert await store.write_record(name, "ä", expected=str(won.index(True)), timeout=TIMEOUT)
+    await take(store, new_claim(name))
+    assert await store.read_record(name, timeout=TIMEOUT) == "ä"
+
+
+@on(WITH_RECORDS)
+async def test_election(new_store: NewStore, name: str) -> None:
+    a, b, outsider = (Elector(new_store(), name, ttl=LONG, identity=identity) for identity in "abc")
+    leaders = outsider.observe()
+    assert await anext(leaders) is None
+    async with asyncio.timeout(LONG / 2), a:
+        assert (leader := await anext(leaders)) and leader.identity == "a"
+        async with b:
+            assert await outsider.request_step_down() == leader
+            await b.wait_elected()
+            assert not a.is_leader
+    await leaders.aclose()
+
+
+@on(WITH_RECORDS)
+async def test_partitions(new_store: NewStore, name: str) -> None:
+    a, b = (Partitions(new_store(), name, count=4, ttl=LONG, shutdown_timeout=0) for _ in range(2))
+    async with a.running(lambda _: asyncio.Event().wait()):
+        async with b.running(lambda _: asyncio.Event().wait()):
+            await eventually(lambda: len(a.held) == len(b.held) == 2, timeout=LONG / 2)
+        await eventually(lambda: len(a.held) == 4, timeout=LONG / 2)
