@@ -29,7 +29,7 @@ async def acquire(settings: Settings, wait: float | None, retry: Retry | None = 
     except GeneratorExit:  # the event loop is gone, so nothing can be awaited
         raise
     except BaseException:
-        await join(start_release(settings.store, acquisition.undo()))
+        await acquisition.undo()
         raise
     settings.emit(Acquired(settings.name, settings.kind, term, clock.now() - began, acquisition.failover()))
     return term
@@ -60,7 +60,8 @@ class _Acquisition:
         """Leave both queues, and release the lock in case a request has won without our hearing of it."""
         again = self._queue.leave(self._claim.waiter, held=False)
         if self._traces:
-            await release(self._settings, self._store, self._claim, again=again)
+            releasing = release(self._settings, self._store, self._claim, again=again)
+            await join(start_release(self._settings.store, releasing))
 
     def failover(self) -> float | None:
         """Return the seconds since the previous holder's last renewal, if we saw its lock run out."""

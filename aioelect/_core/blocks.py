@@ -4,7 +4,7 @@ import asyncio
 
 from aioelect._core.acquire import acquire
 from aioelect._core.settings import Settings
-from aioelect._core.tasks import current_task
+from aioelect._core.tasks import current_task, spawn
 from aioelect._core.term import LockTerm
 from aioelect.errors import ConfigurationError
 
@@ -15,6 +15,7 @@ class Blocks:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._terms: dict[asyncio.Task[object], LockTerm] = {}
+        self._unmatched: list[set[LockTerm]] = []
 
     async def enter(self, wait: float | None) -> LockTerm:
         """Acquire the lock, and begin a block in the current task."""
@@ -31,13 +32,35 @@ class Blocks:
             task = current_task()
         except RuntimeError:  # the garbage collector is closing a coroutine whose event loop is gone
             return False
-        return await self._terms.pop(task if task in self._terms else self._other_task(error)).exit_block(error)
+        candidates = {task} if task in self._terms else self._others(error)
+        if len(candidates) > 1:
+            self._unmatched.append({self._terms[candidate] for candidate in candidates})
+            self._match_exits()
+            return False
+        term = self._terms.pop(candidates.pop())
+        self._match_exits()
+        return await term.exit_block(error)
 
-    def _other_task(self, error: BaseException | None) -> asyncio.Task[object]:
+    def _others(self, error: BaseException | None) -> set[asyncio.Task[object]]:
         """Fixtures and `wait_for` enter in a task that then ends. An abandoned generator is closed by a new task."""
-        tasks = [task for task in self._terms if task.done() or isinstance(error, GeneratorExit)]
-        if len(tasks) != 1:
+        closing = isinstance(error, GeneratorExit)
+        tasks = {task for task in self._terms if closing or task.done()}
+        if not tasks or (len(tasks) > 1 and not closing):
             name = self._settings.name
             message = f"this task has not entered {name!r}, so nothing was released: use acquire() and term.release()"
             raise ConfigurationError(message, name=name)
-        return tasks[0]
+        return tasks
+
+    def _match_exits(self) -> None:
+        """Release the permits of abandoned generators, such as streamed responses that share a semaphore.
+
+        Such an exit may belong to any block that was open then. We know which once the others have been left: if the
+        first n exits have only n blocks to choose from, those are theirs.
+        """
+        for count in range(len(self._unmatched), 0, -1):
+            tasks = [task for task, term in self._terms.items() if term in self._unmatched[count - 1]]
+            if len(tasks) <= count:
+                del self._unmatched[:count]
+                for task in tasks:
+                    spawn(self._terms.pop(task).exit_block(GeneratorExit()))
+                return

@@ -107,9 +107,9 @@ class Locking(Protocol):
 class Store(Locking, Protocol):
     """What records locks.
 
-    Each request takes at most `timeout` seconds, and is safe to repeat. The caller retries; the store doesn't. A request
-    that is cancelled, or raises `StoreUnavailable`, may still be carried out. `StoreRejected` is for what no retry will
-    fix. A store is hashable, does no I/O when it is made, and works in several event loops.
+    Each request takes at most `timeout` seconds, and is safe to repeat. The caller retries; the store doesn't. A
+    request that is cancelled, or raises `StoreUnavailable`, may still be carried out. `StoreRejected` is for what no
+    retry will fix. A store is hashable, does no I/O when it is made, and works in several event loops.
     """
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:

@@ -62,7 +62,7 @@ class LockTerm(Term):
         self._retry = Retry(settings, "renew", persistent=True, reached=True)
         self._work = Work()
         self._changed = Signal()
-        self._ending: asyncio.Task[object] | None = None
+        self._ending: asyncio.Future[None] | None = None
         self._over = False
         self._renewal: asyncio.Handle | asyncio.Task[None] | None = None
         self._schedule_renewal()
@@ -280,7 +280,8 @@ class LockTerm(Term):
         if timeout == 0:
             self._cancel_work()
         if self._ending is None:
-            self._ending = start_release(self._settings.store, self._end(timeout))
+            self._ending = self._loop.create_future()
+            self._start_end(timeout)
         self._changed.notify()
 
     async def wait_ended(self) -> None:
@@ -288,21 +289,26 @@ class LockTerm(Term):
         assert self._ending is not None
         await join(self._ending, on_cancel=self.stop)
 
+    def _start_end(self, timeout: float) -> None:
+        start_release(self._settings.store, self._end(timeout)).add_done_callback(self._on_end_done)
+
+    def _on_end_done(self, task: asyncio.Task[object]) -> None:
+        assert self._ending is not None
+        if task.cancelled() and not self._over:  # a shutdown handler has cancelled all tasks, but the order still holds
+            self._start_end(0)
+        else:
+            self._ending.set_result(None)
+
     async def _end(self, timeout: float) -> None:
         """Finish, cancel, wait, release. Renewal goes on until the work has ended."""
         settings = self._settings
-        try:
-            await self._work.finish(timeout)
-            self._cancel_work()
-            if not await self._work.wait(settings.ttl):
-                self.overran = True
-                settings.emit(events.WorkOverran(self.name, settings.kind, self))
-                self._lose("overrun")
-                await self._work.wait()
-        except asyncio.CancelledError:  # somebody is cancelling all tasks, but the order still holds
-            self._cancel_work()
-            await join(spawn(self._end(0)))
-            raise
+        await self._work.finish(timeout)
+        self._cancel_work()
+        if not await self._work.wait(settings.ttl):
+            self.overran = True
+            settings.emit(events.WorkOverran(self.name, settings.kind, self))
+            self._lose("overrun")
+            await self._work.wait()
         if not self.is_valid:  # the event loop was blocked, and the timer hasn't run yet
             self._lose("expired")
         self._over = True

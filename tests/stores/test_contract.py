@@ -46,7 +46,9 @@ def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
             urls = fixture("etcd").urls
             return lambda: stores.EtcdStore(urls)
         case "kubernetes":
-            raise NotImplementedError("helper kube adds this")
+            kubernetes = fixture("kubernetes")
+            kubernetes.allow("list")
+            return lambda: stores.KubernetesStore(kubernetes.client)
         case "sentinel" | "cluster":
             servers = fixture(f"shared_{kind}")
         case _:

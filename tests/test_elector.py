@@ -1,0 +1,281 @@
+"""Campaigning, leading and stepping down."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+
+import pytest
+
+from aioelect import (
+    ConfigurationError,
+    Elector,
+    FencedLock,
+    Leader,
+    LeaderChanged,
+    LeaseLost,
+    NotHeld,
+    StaleToken,
+    StoreRejected,
+    Term,
+    TermEnded,
+    TermStarted,
+    events,
+)
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever, ignore_cancellation, is_held, stopwatch
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    return MemoryStore()
+
+
+@pytest.fixture
+def faults(store: MemoryStore) -> Faults:
+    return Faults(store)
+
+
+@pytest.fixture
+def elector(faults: Faults) -> Elector:
+    return Elector(faults, "a", identity="pod-1")
+
+
+async def fail(*_: object) -> None:
+    raise KeyError
+
+
+@virtual_time
+async def test_run_returns_and_raises(elector: Elector, store: MemoryStore) -> None:
+    assert await elector.run(lambda _: asyncio.sleep(100, "done")) == "done"
+    with pytest.raises(KeyError):
+        await elector.run(fail)
+    assert not await is_held(store)
+
+
+@pytest.mark.parametrize("end", ["loss", "stale token", "resign"])
+@virtual_time
+async def test_campaigns_again(elector: Elector, faults: Faults, end: str) -> None:
+    async def work(term: Term) -> int:
+        with suppress(ExceptionGroup):  # before Python 3.13, this leaves the task marked as cancelled
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        if term.token == 1:
+            if end == "stale token":
+                raise StaleToken("too late", token=1)
+            if end == "loss":
+                await faults.lose(term)
+            term.resign()
+            await forever()
+        return term.token
+
+    assert await elector.run(work) == 2
+
+
+@virtual_time
+async def test_swallowing_work_ends_before_the_takeover(elector: Elector, faults: Faults, store: MemoryStore) -> None:
+    working, seen = [], list[events.Event]()
+
+    async def work(term: Term) -> None:
+        working.append(term)
+        for _ in range(2):
+            with suppress(asyncio.CancelledError):
+                await forever()
+        working.pop()
+
+    async with elector.running(work):
+        term = await elector.wait_elected()
+        term.start_soon(work, term)
+        faults.partition()
+        async with Elector(store, "a", listeners=[seen.append]).lead():
+            assert not working
+    assert isinstance(seen[1], events.Acquired) and seen[1].failover == pytest.approx(15, abs=0.1)
+
+
+@pytest.mark.parametrize(("job", "left_at", "finished"), [(0.5, 1, True), (5, 5, True), (100, 9, False)])
+@pytest.mark.parametrize("as_child", [False, True])
+@virtual_time
+async def test_job_in_hand_may_finish(
+    elector: Elector, as_child: bool, job: float, left_at: float, finished: bool
+) -> None:
+    done, elapsed = [], stopwatch()
+
+    async def work(term: Term) -> None:
+        async for _ in term.every(2):
+            await asyncio.sleep(job)
+            done.append(term.is_valid)
+
+    async with elector if as_child else elector.running(work):
+        term = await elector.wait_elected()
+        if as_child:
+            term.start_soon(work, term)
+        await asyncio.sleep(1)
+    assert (elapsed(), done) == (left_at, [True] * finished)
+
+
+@pytest.mark.parametrize("leave_after", [1, 100])
+@virtual_time
+async def test_cancellation_skips_the_finish(elector: Elector, leave_after: float) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(2), elector.running(forever):
+            await asyncio.sleep(leave_after)
+    assert elapsed() == 2
+
+
+@virtual_time
+async def test_stop(elector: Elector, store: MemoryStore) -> None:
+    async with FencedLock(store, "a"):
+        asyncio.get_running_loop().call_later(1, elector.stop)
+        await elector.run(fail)
+    await elector.run(fail)
+    with pytest.raises(NotHeld):
+        await elector.lead().__aenter__()
+
+
+@pytest.mark.parametrize("end", ["stop", "loss", "cancel"])
+@virtual_time
+async def test_work_with_a_yield(elector: Elector, faults: Faults, end: str) -> None:
+    stopped = asyncio.Queue[bool]()
+
+    async def work(term: Term) -> AsyncIterator[None]:
+        async with FencedLock(faults, "inner"), asyncio.TaskGroup():
+            yield
+        await asyncio.sleep(0.5)
+        stopped.put_nowait(term.is_valid)
+
+    task = asyncio.create_task(elector.run(work))
+    await asyncio.sleep(1)
+    assert elector.term
+    if end == "loss":
+        await faults.lose(elector.term)
+    elif end == "cancel":
+        task.cancel()
+    elector.stop()
+    await asyncio.wait({task})
+    assert stopped.get_nowait() is (end != "loss")
+
+
+@pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError])
+@virtual_time
+async def test_failing_work_is_retried_slowly(
+    elector: Elector, error: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(_: Term) -> None:
+        raise error
+
+    async with elector.running(work):
+        await asyncio.sleep(100)
+        assert elector.health().live
+    assert 20 < caplog.text.count("the work raised") < 50
+
+
+@virtual_time
+async def test_returning_work_keeps_the_lead(elector: Elector, caplog: pytest.LogCaptureFixture) -> None:
+    async with elector.running(lambda _: asyncio.sleep(0)):
+        await asyncio.sleep(100)
+        assert elector.term and elector.term.token == 1
+    assert "keeps leading" in caplog.text
+
+
+@virtual_time
+async def test_misuse(elector: Elector) -> None:
+    with pytest.raises(ConfigurationError, match="async with"):
+        aiter(elector)
+    with pytest.raises(ConfigurationError, match="function itself"):
+        await elector.run(forever())  # type: ignore[arg-type]
+    with pytest.raises(ConfigurationError, match="async def"):
+        await elector.run(repr)  # type: ignore[arg-type]
+    with pytest.raises(ConfigurationError, match="resign"):
+        await elector.run(lambda term: term.release())
+    with pytest.raises(ConfigurationError, match="metadata"):
+        Elector(MemoryStore(), "a", metadata={"url": "x" * 1024})
+    async with elector:
+        with pytest.raises(ConfigurationError, match="already running"):
+            await elector.run(forever)
+
+
+@virtual_time
+async def test_refusal_at_the_start(elector: Elector, faults: Faults) -> None:
+    faults.fail_next(error=StoreRejected("wrong password"))
+    async with elector.running(forever):
+        with pytest.raises(StoreRejected):
+            await elector.wait_elected()
+        assert not elector.health().live
+
+
+@virtual_time
+async def test_later_refusals_are_retried(elector: Elector, faults: Faults) -> None:
+    async with elector:
+        await elector.wait_elected()
+        faults.fail_next(10_000, error=StoreRejected("wrong password"))
+        await asyncio.sleep(100)
+        assert elector.health().live and not elector.health().ready
+        faults.heal()
+        await elector.wait_elected()
+        assert elector.health().ready
+
+
+@virtual_time
+async def test_overrun_suspends_the_campaign(elector: Elector) -> None:
+    elapsed = stopwatch()
+    async with elector.running(lambda _: ignore_cancellation(100)):
+        await asyncio.sleep(1)
+        (await elector.wait_elected()).resign()
+        await asyncio.sleep(50)
+        assert not elector.health().live
+        await elector.wait_elected()
+        assert elapsed() >= 100
+
+
+@virtual_time
+async def test_lead(elector: Elector, faults: Faults) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost):
+        async with elector.lead() as term:
+            await faults.lose(term)
+            await forever()
+    async with elector.lead():
+        await elector.request_step_down()
+        await forever()
+    assert elapsed() == 8
+
+
+@virtual_time
+async def test_events(elector: Elector, faults: Faults) -> None:
+    await asyncio.create_task(elector.__aenter__())  # as in an async fixture
+    changes, term = aiter(elector), await elector.wait_elected()
+    assert {await anext(changes), await anext(changes)} == {TermStarted(term), LeaderChanged(Leader("pod-1", 1))}
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(anext(changes), 100)
+    for _ in range(3):  # a slow consumer misses whole terms
+        await faults.lose(await elector.wait_elected())
+    last = await elector.wait_elected()
+    assert [await anext(changes), await anext(changes)] == [TermEnded(term, "taken"), TermStarted(last)]
+    await elector.__aexit__(None, None, None)
+    assert TermEnded(last, "released") in [change async for change in changes]
+
+
+@virtual_time
+async def test_observe(elector: Elector, faults: Faults, store: MemoryStore) -> None:
+    leaders, leader = elector.observe(), Leader("pod-2", 1, {"url": "x"})
+    assert await anext(leaders) is None
+    async with Elector(store, "a", identity="pod-2", metadata={"url": "x"}):
+        assert await anext(leaders) == await elector.leader() == leader
+        faults.partition()
+        assert await anext(leaders) is None
+        faults.heal()
+        assert await anext(leaders) == leader
+    assert await anext(leaders) is None
+
+
+@virtual_time
+async def test_step_down_ends_one_term(elector: Elector, store: MemoryStore) -> None:
+    outsider = Elector(store, "a")
+    assert await outsider.request_step_down() is None
+    async with elector:
+        await elector.wait_elected()
+        await outsider.request_step_down()
+        await asyncio.sleep(1)
+        assert await outsider.leader() is None
+        await asyncio.sleep(100)
+        assert await outsider.leader() == Leader("pod-1", 2)

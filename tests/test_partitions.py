@@ -1,0 +1,102 @@
+"""Sharing partitions among instances."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+
+from aioelect import ConfigurationError, Partition, Partitions
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import ignore_cancellation
+
+
+class Group(AsyncExitStack[None]):
+    """Instances on one store, whose consumers note when they overlap."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.store = MemoryStore()
+        self.busy: list[int] = []
+        self.starts = self.overlaps = 0
+
+    async def join(self, faults: Faults | None = None, count: int = 12) -> Partitions:
+        member = Partitions(faults or Faults(self.store), "a", count=count)
+        await self.enter_async_context(member.running(self.consume))
+        await asyncio.sleep(2)
+        return member
+
+    async def consume(self, partition: Partition) -> None:
+        self.starts += 1
+        self.overlaps += partition.number in self.busy
+        self.busy.append(partition.number)
+        try:
+            async for _ in partition.term.every(1):
+                await asyncio.sleep(0.9)
+        finally:
+            self.busy.remove(partition.number)
+
+
+@virtual_time
+async def test_moves_as_few_as_possible() -> None:
+    async with Group() as group:
+        members = [await group.join() for _ in range(5)]
+        await asyncio.sleep(100)
+        assert sorted(len(member.held) for member in members) == [2, 2, 2, 3, 3]
+        assert group.starts == 12 + 6 + 4 + 3 + 2
+        members.pop().stop()
+        await asyncio.sleep(2)
+        assert [(len(member.held), len(member.members)) for member in members] == [(3, 4)] * 4
+    assert not group.overlaps and not await group.store.names(timeout=1)
+
+
+@virtual_time
+async def test_crash_and_return() -> None:
+    async with Group() as group:
+        survivor, faults = await group.join(), Faults(group.store)
+        for _ in range(3):
+            await group.join(Faults(faults))
+        faults.partition()
+        await asyncio.sleep(16)
+        assert len(survivor.held) == 12
+        faults.heal()
+        await asyncio.sleep(15)
+        assert (len(survivor.held), len(group.busy)) == (3, 12)
+    assert not group.overlaps
+
+
+@virtual_time
+async def test_count_changes_in_a_deploy() -> None:
+    async with Group() as group:
+        old, new = await group.join(count=4), await group.join(count=8)
+        assert sorted(group.busy) == [0, 1, 2, 3]
+        old.stop()
+        await asyncio.sleep(2)
+        assert len(new.held) == 8
+
+
+@virtual_time
+async def test_failing_consumer_disturbs_no_other() -> None:
+    starts = []
+
+    async def consume(partition: Partition) -> None:
+        starts.append(partition.number)
+        await asyncio.sleep(100 / partition.number)
+
+    async with Partitions(MemoryStore(), "a", count=2).running(consume):
+        await asyncio.sleep(30)
+    assert starts.count(0) > 5 and starts.count(1) == 1
+
+
+@virtual_time
+async def test_stuck_member_leaves_the_group() -> None:
+    async with Group() as group, Partitions(group.store, "a", count=2).running(lambda _: ignore_cancellation(200)):
+        await asyncio.sleep(1)
+        healthy = await group.join(count=2)
+        await asyncio.sleep(100)
+        assert len(healthy.held) == 2
+
+
+@virtual_time
+async def test_sync_consumer() -> None:
+    with pytest.raises(ConfigurationError, match="async def"):
+        await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]

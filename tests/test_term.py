@@ -1,0 +1,250 @@
+"""Deadline, renewal and cancellation. With ttl=10, a renewal is due after 3.3 s, and the deadline after 8 s."""
+
+import asyncio
+import threading
+from contextlib import suppress
+from typing import Literal
+
+import anyio
+import pytest
+
+from aioelect import FencedLock, LeaseLost, StoreUnavailable
+from aioelect.stores import Claim
+from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
+from support.virtual import forever, ignore_cancellation, is_held, stopwatch
+
+
+@pytest.fixture
+def faults() -> Faults:
+    return Faults(MemoryStore())
+
+
+@pytest.fixture
+def lock(faults: Faults) -> FencedLock:
+    return FencedLock(faults, "a", ttl=10)
+
+
+@virtual_time
+async def test_time_counts_from_the_send(faults: Faults, lock: FencedLock) -> None:
+    faults.delay(0, 1)
+    async with lock as term:
+        assert term.remaining() == pytest.approx(7, abs=0.01)
+        await term.renew()
+        assert term.remaining() == pytest.approx(7, abs=0.01)
+
+
+@virtual_time
+async def test_two_renewals_may_fail(faults: Faults, lock: FencedLock) -> None:
+    async with lock:
+        faults.delay(0.6)
+        faults.drop_replies(2)
+        await asyncio.sleep(100)
+
+
+@virtual_time
+async def test_silence_cancels_at_the_deadline(faults: Faults, lock: FencedLock) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost) as caught:
+        async with lock as term:
+            faults.partition()
+            try:
+                await forever()
+            finally:
+                assert (elapsed(), term.is_valid, term.stopping) == (8, False, True)
+    assert caught.value.reason == "expired"
+    assert isinstance(caught.value.__cause__, StoreUnavailable)
+
+
+@virtual_time
+async def test_deadline_needs_no_renewal() -> None:
+    class Hanging(MemoryStore):
+        async def renew(self, claim: Claim, *, timeout: float) -> bool:
+            return await asyncio.sleep(100, True)
+
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost):
+        async with FencedLock(Hanging(), "a", ttl=10):
+            await forever()
+    assert elapsed() == 8
+
+
+@virtual_time
+async def test_not_yours_cancels_at_once(faults: Faults, lock: FencedLock) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost) as caught:
+        async with lock as term:
+            await faults.lose(term, to="thief")
+            await forever()
+    assert (elapsed(), caught.value.reason) == (0, "taken")
+    assert await is_held(faults)
+    assert (task := asyncio.current_task()) and task.cancelling() == 0
+
+
+@virtual_time
+async def test_blocked_loop(lock: FencedLock) -> None:
+    with pytest.raises(LeaseLost):
+        async with lock as term:
+            pause(7)
+            await asyncio.sleep(1.5)
+            assert term.is_valid
+            pause(7)
+            assert term.remaining() == 0
+
+
+@virtual_time
+async def test_late_reply_revives_nothing(faults: Faults, lock: FencedLock) -> None:
+    term = await lock.acquire()
+    faults.delay(0, 1)
+    await asyncio.sleep(4)
+    suspend(4.5)
+    await asyncio.sleep(1)
+    assert not term.is_valid
+
+
+@virtual_time
+async def test_suspend(lock: FencedLock) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost):
+        async with lock as term:
+            suspend(3600)
+            assert not term.is_valid
+            await forever()
+    assert elapsed() == 3.3
+
+
+@virtual_time
+async def test_clean_up_may_await(faults: Faults, lock: FencedLock) -> None:
+    with pytest.raises(KeyError, match="rolled back"):
+        async with lock:
+            faults.partition()
+            try:
+                await forever()
+            finally:
+                await asyncio.sleep(0.9)
+                raise KeyError("rolled back")
+
+
+@virtual_time
+async def test_swallowed_cancellation_is_repeated_in_time(faults: Faults, lock: FencedLock) -> None:
+    elapsed, ended = stopwatch(), []
+
+    async def stubborn() -> None:
+        for _ in range(6):
+            with suppress(asyncio.CancelledError):
+                await forever()
+        ended.append(elapsed())
+
+    with pytest.raises(LeaseLost):
+        async with lock as term:
+            faults.partition()
+            term.start_soon(stubborn)
+            await stubborn()
+    assert ended == [9.1, 9.1]
+
+
+@pytest.mark.parametrize(("lost", "grace"), [(False, 3.3), (True, 1)])
+@virtual_time
+async def test_loss_shortens_the_grace(faults: Faults, lock: FencedLock, lost: bool, grace: float) -> None:
+    elapsed = stopwatch()
+    with suppress(LeaseLost):
+        async with lock as term:
+            term.resign()
+            with suppress(asyncio.CancelledError):
+                await forever()
+            if lost:
+                await faults.lose(term)
+            await forever()
+    assert elapsed() == grace
+
+
+@pytest.mark.parametrize("after", [7.9, 8, 8.1, 9])
+@virtual_time
+async def test_outer_cancellation_wins(faults: Faults, lock: FencedLock, after: float) -> None:
+    async def lose() -> None:
+        faults.heal()
+        async with lock:
+            faults.partition()
+            await forever()
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(after):
+            await lose()
+    await asyncio.sleep(10)
+    with pytest.raises(TimeoutError), anyio.fail_after(after):
+        await lose()
+
+
+@virtual_time
+async def test_nested_losses_stay_apart(faults: Faults, lock: FencedLock) -> None:
+    with pytest.raises(LeaseLost, match="'a'"):
+        async with lock as outer:
+            with pytest.raises(LeaseLost, match="'b'"):
+                async with FencedLock(faults, "b") as inner:
+                    await faults.lose(inner)
+                    await forever()
+            async with FencedLock(faults, "c"):
+                await faults.lose(outer)
+                await forever()
+
+
+@virtual_time
+async def test_error_of_a_child(lock: FencedLock) -> None:
+    async def child() -> None:
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        async with lock as term:
+            term.start_soon(child)
+            await forever()
+
+
+@virtual_time
+async def test_nothing_starts_after_the_end(lock: FencedLock) -> None:
+    started = asyncio.Queue[int]()
+    async with lock as term:
+        pass
+    term.start_soon(started.put, 1)
+    await asyncio.sleep(1)
+    assert started.empty()
+
+
+@virtual_time
+async def test_overrun(faults: Faults, lock: FencedLock, caplog: pytest.LogCaptureFixture) -> None:
+    term, elapsed = await lock.acquire(), stopwatch()
+    term.start_soon(ignore_cancellation, 60)
+    await asyncio.sleep(1)
+    term.resign()
+    async with FencedLock(Faults(faults), "a"):
+        assert elapsed() == 20  # last renewed at 10 s, and then left to expire
+        assert "still running" in caplog.text
+    async with lock:
+        assert elapsed() == 60
+
+
+@virtual_time
+async def test_thread_keeps_the_lock(faults: Faults) -> None:
+    done = threading.Event()
+
+    async def hold() -> None:
+        async with FencedLock(faults, "a", ttl=100) as term:
+            await term.to_thread(done.wait, 50)
+
+    task = asyncio.create_task(hold())
+    for _ in range(3):
+        await asyncio.sleep(0.05)
+        assert await is_held(faults)
+        task.cancel()
+    done.set()
+    await asyncio.wait({task})
+    assert task.cancelled() and not await is_held(faults)
+
+
+@pytest.mark.parametrize(("missed", "expected"), [("skip", [0, 3.5, 4, 5]), ("catch_up", [0, 3.5, 3.5, 3.5, 4, 5])])
+@virtual_time
+async def test_every(lock: FencedLock, missed: Literal["skip", "catch_up"], expected: list[float]) -> None:
+    term, elapsed, steps = await lock.acquire(), stopwatch(), []
+    asyncio.get_running_loop().call_later(5.5, term.resign)
+    async for _ in term.every(1, missed=missed):
+        steps.append(elapsed())
+        await asyncio.sleep(3.5 if steps == [0] else 0)
+    assert (steps, elapsed()) == (expected, 5.5)
