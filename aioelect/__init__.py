@@ -20,14 +20,18 @@ from aioelect.errors import (
     StoreRejected,
     StoreUnavailable,
 )
+from aioelect.scheduler import Cron, Daily, Interval, Run, Scheduler
 
 __version__ = "0.2.0"
 
 __all__ = [
     "AioelectError",
     "ConfigurationError",
+    "Cron",
+    "Daily",
     "Elector",
     "FencedLock",
+    "Interval",
     "Leader",
     "LeaderChanged",
     "Lease",
@@ -36,6 +40,8 @@ __all__ = [
     "NotHeld",
     "Partition",
     "Partitions",
+    "Run",
+    "Scheduler",
     "Semaphore",
     "StaleToken",
     "StoreError",

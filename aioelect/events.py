@@ -12,6 +12,7 @@ Examples:
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Literal
 
 from aioelect._term import Term
@@ -22,6 +23,8 @@ __all__ = [
     "CampaignChanged",
     "Ended",
     "Event",
+    "JobEnded",
+    "JobScheduled",
     "Listener",
     "Lost",
     "Renewed",
@@ -31,6 +34,7 @@ __all__ = [
 ]
 
 Kind = Literal["lock", "semaphore", "election", "partition", "job"]
+Outcome = Literal["succeeded", "failed", "timed out", "interrupted", "crashed"]
 Request = Literal["acquire", "renew", "release", "holder", "record"]
 
 
@@ -129,3 +133,34 @@ class CampaignChanged(Event):
 
     active: bool
     ttl: float
+
+
+@dataclass(frozen=True, slots=True)
+class JobScheduled(Event):
+    """This instance has learned when a job is due next, or when it last succeeded on any instance."""
+
+    scheduler: str
+    job: str
+    next_run: datetime
+    last_success: datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class JobEnded(Event):
+    """An attempt at a job's run has ended, and this instance has recorded that.
+
+    Attributes:
+        outcome: "succeeded", "failed", "timed out", "interrupted" by a shutdown, or "crashed": its instance died or
+            lost the lock, and the next holder reports it.
+        duration: seconds. None after a crash.
+        final: False if the run gets another attempt.
+    """
+
+    scheduler: str
+    job: str
+    due: datetime
+    attempt: int
+    outcome: Outcome
+    duration: float | None
+    error: BaseException | None
+    final: bool

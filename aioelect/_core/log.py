@@ -27,3 +27,9 @@ def log_event(event: events.Event) -> None:
             logger.error("%s: the work raised", name, exc_info=event.error)
         case events.WorkOverran():
             logger.error("%s: the work is still running a ttl after it was cancelled; its lock will expire", name)
+        case events.JobEnded(outcome="succeeded"):
+            logger.info("%s: the run due at %s succeeded in %.3f s", name, event.due, event.duration)
+        case events.JobEnded():
+            level, then = (logging.ERROR, "giving up") if event.final else (logging.WARNING, "will try again")
+            message = "%s: attempt %d of the run due at %s: %s, %s"
+            logger.log(level, message, name, event.attempt, event.due, event.outcome, then, exc_info=event.error)

@@ -1,0 +1,66 @@
+"""All workers of a scheduler, from its start to its stop."""
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import replace
+
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._core.store import RecordStore
+from aioelect._core.tasks import Alarm, join, spawn
+from aioelect.errors import StoreError
+from aioelect.scheduler._index import Index
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._record import record_name
+from aioelect.scheduler._worker import Worker
+
+_CHECK_INDEX_EVERY = 86400.0
+
+
+class WorkerGroup:
+    """Runs a worker for each job, and keeps the jobs listed in the index."""
+
+    def __init__(self, settings: Settings, store: RecordStore, jobs: Iterable[Job]) -> None:
+        self._index = Index(settings, store)
+        self._retry = Retry(settings, "record", persistent=True)
+        self._alarm = Alarm()
+        self._stopped = False
+        self._workers = {
+            job.name: Worker(job, replace(settings, name=record_name(settings.name, job.name)), store, self._recheck)
+            for job in jobs
+        }
+
+    def stop(self) -> None:
+        """Let the jobs in hand finish, and begin no others."""
+        self._stopped = True
+        self._alarm.ring_within(0)
+        for worker in self._workers.values():
+            worker.stop()
+
+    async def run(self) -> None:
+        """Run until `stop()`. Raise if the store refuses from the start."""
+        tasks = [spawn(worker.run()) for worker in self._workers.values()]
+        index = spawn(self._keep_index())
+        everything = asyncio.gather(index, *tasks, return_exceptions=True)
+        index.add_done_callback(lambda _: self.stop())
+
+        def cancel() -> None:
+            self.stop()  # on Python 3.11, a driver may swallow the cancellation
+            for task in (index, *tasks):
+                task.cancel()
+
+        await join(everything, on_cancel=cancel)
+        for task in (index, *tasks):
+            task.result()
+
+    def _recheck(self) -> None:
+        self._alarm.ring_within(0)  # a store that lacks a job's record may have lost the index, too
+
+    async def _keep_index(self) -> None:
+        while not self._stopped:
+            try:
+                await self._index.update(lambda names: names.union(self._workers))
+                self._retry.succeeded()
+            except StoreError as error:
+                self._alarm.ring_within(self._retry.failed(error))
+            await self._alarm.sleep(_CHECK_INDEX_EVERY)

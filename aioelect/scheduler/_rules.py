@@ -1,0 +1,67 @@
+"""How a job's record changes. There is no I/O here."""
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from aioelect.scheduler._job import Job, Result
+from aioelect.scheduler._record import Attempt, LastRun, Record
+from aioelect.scheduler._schedules import latest
+
+_REPEATS_AFTER_CRASHES = 3  # the job itself may be what kills its process
+_MAX_DOUBLINGS = 6
+_MAX_ERROR_LENGTH = 500
+
+
+def adopt(job: Job, record: Record | None, now: datetime) -> Record:
+    """Return the record under this instance's schedule. A new schedule counts from now, unless a run is overdue."""
+    if record is None:
+        return Record(now, str(job.schedule), job.schedule.after(now))
+    if record.schedule == str(job.schedule):
+        return record
+    return _advance(job, record, now if now < record.next_due else record.cursor)
+
+
+def seconds_until_due(job: Job, record: Record, now: datetime) -> float:
+    """Return how long there is no reason to take the lock."""
+    if record.running:  # only by getting its lock do we learn that an attempt has crashed
+        return 0.0
+    if record.requested and not record.attempt:  # whatever the requester's clock said
+        return 0.0
+    return (record.next_start(job.schedule.after(record.cursor)) - now).total_seconds()
+
+
+def begin(job: Job, record: Record, now: datetime, identity: str, token: int | None) -> Record:
+    """Return the record with the attempt that is due."""
+    if last := record.attempt:
+        attempt = replace(last, started=now, identity=identity, token=token, number=last.number + 1, retry_at=None)
+        return replace(record, attempt=attempt)
+    if record.requested:
+        return replace(record, attempt=Attempt(record.requested, now, identity, token), requested=None)
+    due = job.schedule.after(record.cursor) if job.catch_up else latest(job.schedule, now)
+    return replace(_advance(job, record, due), attempt=Attempt(due, now, identity, token))
+
+
+def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
+    """Return the record after its running attempt has ended: with a time for the next one, or with the run finished."""
+    attempt = record.running
+    assert attempt is not None
+    match result.outcome:
+        case "interrupted":
+            return replace(record, attempt=replace(attempt, retry_at=now))
+        case "crashed" if attempt.crashes < _REPEATS_AFTER_CRASHES:
+            return replace(record, attempt=replace(attempt, retry_at=now, crashes=attempt.crashes + 1))
+        case "failed" | "timed out" if attempt.failures < job.retries:
+            pause = timedelta(seconds=job.retry_pause * 2 ** min(attempt.failures, _MAX_DOUBLINGS))
+            return replace(record, attempt=replace(attempt, retry_at=now + pause, failures=attempt.failures + 1))
+        case "succeeded":
+            record = replace(record, last_success=now)
+    error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"[:_MAX_ERROR_LENGTH]
+    run = LastRun(
+        attempt.due, attempt.started, result.duration, result.outcome, error, attempt.number, attempt.identity
+    )
+    return replace(record, attempt=None, last_run=run)
+
+
+def _advance(job: Job, record: Record, to: datetime) -> Record:
+    cursor = max(record.cursor, to)
+    return replace(record, cursor=cursor, schedule=str(job.schedule), next_due=job.schedule.after(cursor))

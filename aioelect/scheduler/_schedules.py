@@ -1,0 +1,163 @@
+"""When a job is due. Schedules follow the wall clock, and give the same times on every instance.
+
+All results are in UTC: within one time zone, Python compares datetimes without regard to a change of the clocks.
+"""
+
+import re
+from datetime import UTC, datetime, time, timedelta, tzinfo
+
+from aioelect._core import checks, clock
+from aioelect._core.checks import Duration
+from aioelect.errors import ConfigurationError
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_DAY = timedelta(days=1)
+_TIME_OF_DAY = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9])?")
+
+
+class Interval:
+    """At a fixed rate, counted from 1970: `Interval(3600, offset=900)` is a quarter past every hour in UTC.
+
+    Args:
+        interval: seconds or timedelta, at least 1 ms.
+        offset: seconds or timedelta by which all times are later.
+
+    Raises:
+        ConfigurationError: an argument is refused.
+
+    Examples:
+        >>> print(Interval(300))
+        every 300 s
+    """
+
+    tz: tzinfo = UTC
+
+    def __init__(self, interval: Duration, offset: Duration = 0.0) -> None:
+        self._interval = timedelta(seconds=checks.seconds("interval", interval, least=0.001))
+        self._offset = timedelta(seconds=checks.seconds("offset", offset))
+
+    def __str__(self) -> str:
+        offset = f" + {self._offset.total_seconds():.15g} s" if self._offset else ""
+        return f"every {self._interval.total_seconds():.15g} s{offset}"
+
+    def after(self, instant: datetime, /) -> datetime:
+        """Return the first time later than `instant`, in UTC."""
+        origin = _EPOCH + self._offset
+        return origin + ((instant - origin) // self._interval + 1) * self._interval
+
+
+class Daily:
+    """Once a day, at a time of day.
+
+    When the clocks go forward an hour, a skipped 02:30 comes at 03:30. When they go back, the first 02:30 counts.
+
+    Args:
+        at: "HH:MM", "HH:MM:SS", or a `datetime.time` without a time zone.
+        tz: the time zone.
+
+    Raises:
+        ConfigurationError: an argument is refused.
+
+    Examples:
+        >>> from zoneinfo import ZoneInfo
+        >>> print(Daily("03:00", ZoneInfo("Europe/Berlin")))
+        daily at 03:00:00 Europe/Berlin
+    """
+
+    def __init__(self, at: str | time, tz: tzinfo = UTC) -> None:
+        if isinstance(at, str) and _TIME_OF_DAY.fullmatch(at):
+            at = time.fromisoformat(at)
+        if not isinstance(at, time) or at.tzinfo is not None:
+            raise checks.refuse("at", at, "'HH:MM', 'HH:MM:SS', or a time without a zone")
+        self._at = at.replace(fold=0)
+        self.tz = _check_tz(tz)
+
+    def __str__(self) -> str:
+        return f"daily at {self._at} {self.tz}"
+
+    def after(self, instant: datetime, /) -> datetime:
+        """Return the first time later than `instant`, in UTC."""
+        day = instant.astimezone(self.tz).date() - _DAY  # yesterday's time may have been pushed past midnight
+        while (found := datetime.combine(day, self._at, self.tz).astimezone(UTC)) <= instant:
+            day += _DAY
+        return found
+
+
+class Cron:
+    """A cron expression, as Debian's cron reads it. Needs `pip install "aioelect[cron]"`, which brings cronsim.
+
+    When the clocks go forward, a skipped 02:30 comes at 03:00. When they go back, the first 02:30 counts. But if the
+    minute or hour begins with `*`, or there are six fields, skipped times are left out and repeated ones are repeated.
+
+    Args:
+        expression: minute, hour, day of month, month and day of week. Of six fields, the first is the second.
+        tz: the time zone.
+
+    Raises:
+        ConfigurationError: an argument is refused, the expression never matches, or cronsim is missing.
+
+    Examples:
+        >>> print(Cron("30 8 * * MON-FRI"))
+        cron 30 8 * * MON-FRI UTC
+    """
+
+    def __init__(self, expression: str, tz: tzinfo = UTC) -> None:
+        self._expression = " ".join(checks.text("expression", expression).split())
+        self.tz = _check_tz(tz)
+        self.after(_EPOCH)
+
+    def __str__(self) -> str:
+        return f"cron {self._expression} {self.tz}"
+
+    def after(self, instant: datetime, /) -> datetime:
+        """Return the first time later than `instant`, in UTC."""
+        try:
+            from cronsim import CronSim, CronSimError  # noqa: PLC0415 - optional
+        except ImportError as error:
+            message = "Cron needs cronsim: pip install 'aioelect[cron]'"
+            raise ConfigurationError(message, reason="missing extra") from error
+        try:
+            times = CronSim(self._expression, instant.astimezone(self.tz))
+        except CronSimError as error:
+            raise checks.refuse("expression", self._expression, f"one like '30 8 * * MON-FRI' ({error})") from None
+        for local in times:
+            # In the second pass of a repeated hour, cronsim offers times of the first again.
+            if (found := local.astimezone(UTC)) > instant:
+                return found
+        raise checks.refuse("expression", self._expression, "one that matches within 50 years")
+
+
+Schedule = Interval | Daily | Cron
+
+
+def as_schedule(value: object) -> Schedule:
+    """Return a schedule as it is, and a duration as an `Interval`."""
+    if isinstance(value, Schedule):
+        return value
+    if isinstance(value, (int, float, timedelta)):
+        return Interval(value)
+    raise checks.refuse("schedule", value, "seconds, a timedelta, Interval(...), Daily(...) or Cron(...)")
+
+
+def latest(schedule: Schedule, now: datetime) -> datetime:
+    """Return the schedule's last time up to `now`. Millions may have been missed, so the search goes backwards."""
+    back = timedelta(seconds=1)
+    while (found := schedule.after(now - back)) > now:
+        back *= 2
+    while (later := schedule.after(found)) <= now:
+        found = later
+    return found
+
+
+def utc_now() -> datetime:
+    """Read the wall clock."""
+    return datetime.fromtimestamp(clock.wall(), UTC)
+
+
+def _check_tz(tz: object) -> tzinfo:
+    if isinstance(tz, tzinfo):
+        # A pytz zone fails this: used as `tzinfo`, it gives the offset that the place had in the 19th century.
+        noon = datetime(2001, 1, 15, 12, tzinfo=tz)
+        if noon.astimezone(UTC).astimezone(tz).replace(tzinfo=tz) == noon:
+            return tz
+    raise checks.refuse("tz", tz, "a time zone like zoneinfo.ZoneInfo('Europe/Berlin')")
