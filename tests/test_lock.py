@@ -153,11 +153,12 @@ async def test_own_tokens() -> None:
 @virtual_time
 async def test_lease_is_not_renewed() -> None:
     lease = Lease(MemoryStore(), "a", ttl=10)
-    assert (term := await lease.try_acquire())
+    term = await lease.try_acquire()
+    assert term
     await asyncio.sleep(7)
     await term.renew()
     await asyncio.sleep(7)
-    assert term.is_valid and await lease.try_acquire() is None
+    assert term.remaining() and await lease.try_acquire() is None
     await asyncio.sleep(2)
     assert not term.is_valid
     await asyncio.sleep(2)
@@ -299,9 +300,13 @@ async def test_nothing_stays_in_memory() -> None:
 
 
 def test_successive_loops() -> None:
-    use = virtual_time(FencedLock(MemoryStore(), "a")(asyncio.sleep))
-    use(1)
-    use(1)
+    @virtual_time
+    @FencedLock(MemoryStore(), "a")
+    async def use() -> None:
+        await asyncio.sleep(30)
+
+    use()
+    use()
 
 
 @virtual_time

@@ -10,7 +10,7 @@ from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import ignore_cancellation
 
 
-class Group(AsyncExitStack[None]):
+class Group(AsyncExitStack):
     """Instances on one store, whose consumers note when they overlap."""
 
     def __init__(self) -> None:
