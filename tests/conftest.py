@@ -16,6 +16,7 @@ from redis.asyncio import Redis
 from support import soak
 from support.etcd import Etcd
 from support.faketime import WrongClock
+from support.kubernetes import ApiServer, Kubernetes
 from support.postgres import Postgres, database
 from support.programs import REDIS_VERSIONS
 from support.proxy import Proxy
@@ -29,6 +30,7 @@ FULL_FIXTURES = {
     "kubernetes",
     "make_etcd",
     "make_postgres",
+    "own_kubernetes",
     "sentinel",
     "shared_cluster",
     "shared_etcd",
@@ -223,6 +225,27 @@ def make_etcd() -> Iterator[Callable[..., Etcd]]:
     """Start etcd clusters for this test, with the arguments of `Etcd`."""
     with ExitStack() as stack:
         yield lambda members=1, **settings: stack.enter_context(Etcd(members, **settings))
+
+
+@pytest.fixture(scope="session")
+def shared_api_server() -> Iterator[ApiServer]:
+    """The server behind `kubernetes`."""
+    with ApiServer() as server:
+        yield server
+
+
+@pytest.fixture
+def kubernetes(shared_api_server: ApiServer) -> Iterator[Kubernetes]:
+    """A new namespace on a shared API server, which the test may pause."""
+    yield Kubernetes(shared_api_server)
+    shared_api_server.resume()
+
+
+@pytest.fixture
+def own_kubernetes() -> Iterator[Kubernetes]:
+    """A namespace on an API server that the test may kill."""
+    with ApiServer() as server:
+        yield Kubernetes(server)
 
 
 @pytest.fixture

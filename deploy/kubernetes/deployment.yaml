@@ -1,0 +1,21 @@
+# Three instances, of which one leads. KubernetesStore() finds its credentials and namespace in the pod.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: app
+spec:
+  replicas: 3
+  selector:
+    matchLabels:
+      app: app
+  template:
+    metadata:
+      labels:
+        app: app
+    spec:
+      serviceAccountName: app
+      # Keep this well above the elector's shutdown_timeout, so that the leader has time to release its Lease.
+      terminationGracePeriodSeconds: 30
+      containers:
+        - name: app
+          image: your-image:1.0
