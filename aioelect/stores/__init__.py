@@ -16,6 +16,7 @@ from aioelect._core.store import (
     Store,
 )
 from aioelect.stores.memory import MemoryStore
+from aioelect.stores.redis import RedisStore
 
 __all__ = [
     "AdvisoryStore",
@@ -32,6 +33,7 @@ __all__ = [
     "PermitStore",
     "PostgresStore",
     "RecordStore",
+    "RedisStore",
     "Store",
 ]
 

@@ -1,11 +1,9 @@
-"""PLACEHOLDER."""
+"""Locks in Redis or Valkey.
 
-from aioelect._core.store import Store
+A request goes from `store` through `script_registry` and `connections` to a router (`router`, `sentinel` or `cluster`),
+which picks the `pipeline` of a server. Waiters are woken through the `subscription`.
+"""
 
+from aioelect.stores.redis.store import RedisStore, store_for, stores_of
 
-def store_for(client: object, prefix: str) -> Store:
-    raise NotImplementedError("the Redis store is being written")
-
-
-def stores_of(client: object) -> list[Store]:
-    return []
+__all__ = ["RedisStore", "store_for", "stores_of"]

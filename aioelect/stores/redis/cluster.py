@@ -1,0 +1,97 @@
+"""A Redis Cluster. redis-py maps the slots; we follow redirections, since its client would also retry."""
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+
+from redis.asyncio.cluster import ClusterNode, NodesManager
+from redis.crc import key_slot
+
+from aioelect._core import clock
+from aioelect.errors import StoreUnavailable
+from aioelect.stores.redis.connector import Address, Connector
+from aioelect.stores.redis.errors import Failure, checked, failed
+from aioelect.stores.redis.pipeline import Command
+from aioelect.stores.redis.router import LOOKUP_TIMEOUT, Lookup, Router
+
+_REDIRECTIONS = 5
+
+
+class ClusterRouter(Router):
+    """Sends each request to the master of its slot, and fetches the map anew when a node fails or redirects."""
+
+    def __init__(self, connector: Connector, seeds: set[Address], remap: Callable[[Address], Address] | None) -> None:
+        super().__init__(connector)
+        self._seeds = seeds
+        self._known: set[Address] = set()
+        self._remap = remap or (lambda address: address)
+        self._owners: dict[int, Address] = {}
+        self._lookup = Lookup(self._map_slots, fresh_for=0.25)
+
+    async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
+        """See `Router`. A command that is redirected is sent again with all that follow it."""
+        deadline, slot = clock.now() + timeout, key_slot(key.encode())
+        address = self._owners.get(slot) or await self._look_up_owner(slot, timeout)
+        asking = False
+        replies: list[object] = []
+        for _ in range(_REDIRECTIONS):
+            for reply in await self._send(address, commands[len(replies) :], deadline - clock.now(), asking=asking):
+                if isinstance(reply, Failure) and reply.reason in ("moved", "ask"):
+                    address, asking = self._target(reply, address), reply.reason == "ask"
+                    break
+                replies.append(reply)
+            else:
+                return replies
+        raise Failure("tryagain", "the nodes redirect in a circle").error()
+
+    async def masters(self, timeout: float) -> Sequence[Address]:
+        """See `Router`."""
+        self._lookup.start()
+        await self._lookup.wait(timeout)
+        if not self._owners:
+            raise (self._lookup.failure or Failure("timeout", "no node has sent the map of slots")).error()
+        return sorted(set(self._owners.values()))
+
+    async def aclose(self) -> None:
+        """See `Router`."""
+        await super().aclose()
+        await self._lookup.aclose()
+
+    async def _look_up_owner(self, slot: int, timeout: float) -> Address:
+        masters = await self.masters(timeout)
+        return self._owners.get(slot, masters[0])  # if nobody serves the slot, any node will say so
+
+    async def _send(
+        self, address: Address, commands: Sequence[Command], timeout: float, *, asking: bool
+    ) -> list[object]:
+        if asking:
+            commands = [part for command in commands for part in (("ASKING",), command)]
+        try:
+            replies = await self.node(address).send(commands, timeout)
+        except StoreUnavailable:
+            self._lookup.start()
+            raise
+        if any(failed(reply, "moved", "clusterdown") for reply in replies):
+            self._lookup.start()
+        if asking:
+            checked(replies[0])
+            return replies[1::2]
+        return replies
+
+    def _target(self, redirection: Failure, asked: Address) -> Address:
+        # For example "3999 127.0.0.1:6381". Without a host, it is that of the node that answered.
+        host, _, port = redirection.detail.split()[-1].rpartition(":")
+        return self._remap((host or asked[0], int(port)))
+
+    async def _map_slots(self) -> None:
+        options = self._connector.pool_options(LOOKUP_TIMEOUT)
+        nodes = [ClusterNode(host, port, **options) for host, port in self._seeds | self._known]
+        random.shuffle(nodes)  # a node that is cut off has an old map
+        manager = NodesManager(nodes, require_full_coverage=False, connection_kwargs=options, address_remap=self._remap)
+        try:
+            await manager.initialize()
+        finally:
+            await asyncio.gather(*(node.disconnect() for node in nodes), return_exceptions=True)
+        addresses = {name: (node.host, int(node.port)) for name, node in manager.nodes_cache.items()}
+        self._known = set(addresses.values())
+        self._owners = {slot: addresses[serving[0].name] for slot, serving in manager.slots_cache.items()}

@@ -1,0 +1,82 @@
+"""Connections like those of the user's client, but our own: a busy pool must not delay a renewal."""
+
+import socket
+import weakref
+from typing import Any, cast
+
+from redis.asyncio import Connection, ConnectionPool, RedisCluster, SentinelConnectionPool, SSLConnection
+from redis.asyncio.connection import AbstractConnection
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+
+Address = tuple[str, int]
+
+CONNECT_TIMEOUT = 10.0
+
+# How the options begin that tie a connection to its pool, or that we leave at their defaults.
+_NOT_COPIED = (
+    "connection_",
+    "event_dispatcher",
+    "himport_",
+    "lib_",
+    "maint",
+    "max_connections",
+    "orig_",
+    "oss_",
+    "parser_class",
+    "response_callbacks",
+    "retry",
+)
+_CREDENTIALS = "username", "password", "credential_provider"
+
+# These are redis-py 8's defaults. They keep firewalls from dropping a quiet subscription, and find a dead one.
+_KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+_KEEPALIVE_OPTIONS = {vars(socket)[name]: value for name, value in _KEEPALIVE.items() if name in vars(socket)}
+
+
+class Connector:
+    """Makes connections with the options of a pool or a cluster client, which it doesn't keep alive."""
+
+    def __init__(self, source: ConnectionPool | RedisCluster) -> None:
+        theirs: dict[str, Any] = source.connection_kwargs
+        self.db = int(theirs.get("db") or 0)
+        self._source = weakref.ref(source)
+        self._options = {name: value for name, value in theirs.items() if not name.startswith(_NOT_COPIED)}
+        self._class: Any
+        if isinstance(source, RedisCluster):
+            self._class = theirs["connection_class"]
+            self._options.pop("redis_connect_func", None)  # it prepares for reading from replicas
+        elif isinstance(source, SentinelConnectionPool):  # its own class would ask the user's pool for the address
+            self._class = SSLConnection if issubclass(source.connection_class, SSLConnection) else Connection
+        else:
+            self._class = source.connection_class
+        if host := theirs.get("orig_host_address"):  # during maintenance, the pool points elsewhere for a while
+            self._options["host"] = host
+        if issubclass(self._class, Connection) and not theirs.get("socket_keepalive_options"):
+            self._options |= {"socket_keepalive": True, "socket_keepalive_options": _KEEPALIVE_OPTIONS}
+
+    def connection(self, address: Address | None = None) -> AbstractConnection:
+        """Return a new connection that is not open yet. By default it goes to the client's own address."""
+        options = self._current_options()
+        if address:
+            options["host"], options["port"] = address
+        connection = self._class(**options)
+        # No CLIENT SETINFO: it costs a round trip, and twemproxy hangs up on it.
+        connection.driver_info = connection.lib_name = connection.lib_version = None
+        return cast(AbstractConnection, connection)
+
+    def pool_options(self, timeout: float) -> dict[str, Any]:
+        """Return the options for a redis-py pool that gives up after `timeout` seconds."""
+        timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
+        return self._current_options() | timeouts | {"connection_class": self._class}
+
+    def _current_options(self) -> dict[str, Any]:
+        if source := self._source():  # the password may have been rotated
+            self._options |= {name: source.connection_kwargs.get(name) for name in _CREDENTIALS}
+        return self._options | {
+            "protocol": 2,  # needs no HELLO, and has no push messages
+            "retry": Retry(NoBackoff(), 0),
+            "socket_timeout": None,  # on Python 3.11, redis-py's timeout can swallow a cancellation
+            "decode_responses": False,
+            "health_check_interval": 0,
+        }

@@ -1,0 +1,138 @@
+"""What the errors of Redis mean for the caller.
+
+redis-py's exceptions are never chained to ours: the reply to an unknown command repeats its arguments, which may be an
+owner value or a password.
+"""
+
+import re
+from dataclasses import dataclass
+
+from redis import exceptions
+from redis.asyncio.sentinel import MasterNotFoundError
+
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+
+# These may pass by themselves.
+_UNAVAILABLE = {
+    "connection": "no connection to Redis: check that it runs, and the client's address",
+    "timeout": "Redis didn't answer in time",
+    "no master": "no sentinel knows a working master: check the sentinels' addresses, password and service name",
+    "loading": "Redis is still loading its data",
+    "busy": "Redis is busy with somebody's script",
+    "readonly": "the server is a replica: wait for the failover to end, or use the master's address",
+    "unblocked": "the server has changed its role",
+    "masterdown": "the server has lost its master",
+    "clusterdown": "the cluster is down",
+    "tryagain": "the cluster is moving the hash slot of this name: try again when it has finished",
+    "oom": "Redis is out of memory: raise maxmemory, or free some",
+    "misconf": "Redis refuses writes because it can't save them: check its log and its disk",
+    "noreplicas": "too few replicas are keeping up: bring them back, or ask for fewer",
+    "maxclients": "Redis has too many clients: raise maxclients",
+}
+
+_REJECTED = {
+    "noauth": "Redis wants a password: give the client one",
+    "wrongpass": "Redis refused the user name or password: correct the client's credentials",
+    "no password": "Redis has no password: give the client none",
+    "noperm": "the Redis user lacks a permission: grant what the ACL line in the docs lists",
+    "denied": "Redis refuses clients from other machines: give it a password, or change protected-mode",
+    "no database": "Redis has no such database: correct the client's db",
+    "no aof": "Redis keeps no append-only file: set appendonly yes, or do without fsync",
+    "wrongtype": "another program has written a key of this name: delete it, or choose another name or prefix",
+    "overflow": "the token counter has reached 2^53, beyond which Redis can't count exactly: choose another name",
+    "moved": "the server is part of a cluster: use a RedisCluster client",
+    "ask": "the server is part of a cluster: use a RedisCluster client",
+    "no lua": "the server runs no Lua scripts: let EVAL and EVALSHA pass; for fakeredis, install fakeredis[lua]",
+    "noscript": "Redis doesn't keep scripts",
+    "unknown command": "the server, or a proxy in front of it, lacks a command: use a newer one",
+    "other": "Redis refused the request",
+}
+
+# redis-py turns some codes into classes, and cuts them off the text.
+_BY_CLASS = {
+    exceptions.MovedError: "moved",
+    exceptions.AskError: "ask",
+    exceptions.TryAgainError: "tryagain",
+    exceptions.ClusterDownError: "clusterdown",
+    exceptions.MasterDownError: "masterdown",
+    exceptions.BusyLoadingError: "loading",
+    exceptions.NoScriptError: "noscript",
+    exceptions.NoPermissionError: "noperm",
+    exceptions.OutOfMemoryError: "oom",
+    exceptions.ReadOnlyError: "readonly",
+    exceptions.TimeoutError: "timeout",
+}
+
+_BY_TEXT = {
+    "unknown command .eval": "no lua",
+    "unknown command": "unknown command",
+    "ACL failure in script|user executing the script": "noperm",
+    "Authentication required|unauthenticated": "noauth",
+    "invalid (username-)?password": "wrongpass",
+    "without any password configured|no password is set": "no password",
+    "DB index is out of range|SELECT is not allowed": "no database",
+    "appendonly is disabled": "no aof",
+    "max number of clients": "maxclients",
+    "upstream|Connection (refused|reset|timed out)|Broken pipe": "connection",  # a proxy has lost its server
+}
+
+_CODE = re.compile(r"(?:^|: +|-)([A-Z]{3,}) ")  # Redis 6.2 nests the error of a script's command in its own
+_ECHO = re.compile(r"(unknown (?:sub)?command \S*?[\w|]+\S?).*|\b[0-9a-f]{32}(?= )", re.IGNORECASE | re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """An error as a value, without secrets. One may concern many callers, and each needs its own exception."""
+
+    reason: str
+    detail: str = ""
+
+    def error(self) -> StoreError:
+        """Return an exception to raise."""
+        detail = f" ({self.detail})" if self.detail else ""
+        if self.reason in _UNAVAILABLE:
+            return StoreUnavailable(_UNAVAILABLE[self.reason] + detail, reason=self.reason)
+        return StoreRejected(_REJECTED[self.reason] + detail, reason=self.reason)
+
+
+CLOSED = Failure("connection", "it was closed")
+
+
+def failure_of(error: BaseException) -> Failure:
+    """Classify an error reply, a lost connection or a failed handshake."""
+    if isinstance(error, exceptions.RedisClusterException):
+        cause = error.__cause__ or error.__context__
+        return failure_of(cause) if cause else Failure("clusterdown")
+    if isinstance(error, MasterNotFoundError):
+        return Failure("no master")
+    if isinstance(error, TimeoutError):
+        return Failure("timeout")
+    if not isinstance(error, exceptions.RedisError):  # from a credential provider, so its text may contain a secret
+        return Failure("connection", type(error).__name__)
+    text = _ECHO.sub(r"\1", str(error))
+    default = "other" if isinstance(error, exceptions.ResponseError) else "connection"
+    return Failure(_BY_CLASS.get(type(error)) or _reason_in(text) or default, text)
+
+
+def _reason_in(text: str) -> str | None:
+    for code in map(str.lower, _CODE.findall(text)):
+        if code in _UNAVAILABLE or code in _REJECTED:
+            return code
+    return next((reason for pattern, reason in _BY_TEXT.items() if re.search(pattern, text, re.IGNORECASE)), None)
+
+
+def checked(reply: object) -> object:
+    """Return a reply, or raise it if it is an error."""
+    if isinstance(reply, Failure):
+        raise reply.error()
+    return reply
+
+
+def failed(reply: object, *reasons: str) -> bool:
+    """Return whether a reply is an error with one of these reasons."""
+    return isinstance(reply, Failure) and reply.reason in reasons
+
+
+def unexpected(reply: object) -> StoreError:
+    """Return the exception for a reply that is an error, or has the wrong shape."""
+    return (reply if isinstance(reply, Failure) else Failure("connection", "its reply makes no sense")).error()

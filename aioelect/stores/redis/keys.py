@@ -1,0 +1,69 @@
+"""The names of keys and channels, and what a lock's key contains."""
+
+import re
+from typing import NamedTuple
+
+from aioelect._core.store import Claim, Holder
+
+_PERMIT = re.compile(r"(.+)(#[0-9]{1,3})")
+_LOCK = re.compile(r"\{([^{}]+)\}(#[0-9]{1,3})?")
+
+
+class Keys(NamedTuple):
+    """The keys of one name, in the order in which the scripts take them."""
+
+    lock: str
+    fence: str
+    queue: str
+    waiters: str
+
+
+class Layout:
+    """The keys under one prefix. The braces put all keys of a name into one hash slot of a cluster."""
+
+    def __init__(self, prefix: str, db: int = 0) -> None:
+        self.prefix = prefix
+        self._db = db
+
+    def keys(self, name: str) -> Keys:
+        """Return the keys of a lock. A permit, such as "name#3", lies in the slot of its semaphore."""
+        name, permit = match.groups() if "#" in name and (match := _PERMIT.fullmatch(name)) else (name, "")
+        return _keys(f"{self.prefix}:{{{name}}}{permit}")
+
+    def semaphore(self, name: str) -> Keys:
+        """Return the keys of a semaphore. Its `lock` never exists: the scripts append the number of a permit."""
+        return _keys(f"{self.prefix}:{{{name}}}#")
+
+    def record(self, name: str) -> str:
+        """Return the key of a record."""
+        return f"{self.prefix}:{{{name}}}:record"
+
+    def channel(self, key: str) -> str:
+        """Return the channel of a lock's or record's key. All databases of a server share their channels."""
+        return f"{key}:events:{self._db}"
+
+    def pattern(self) -> str:
+        """Return a pattern for SCAN that matches all keys."""
+        return re.sub(r"[][*?\\]", r"\\\g<0>", self.prefix) + ":{*"
+
+    def name_of(self, key: str) -> str | None:
+        """Return the name of a lock from its key; None for any other key."""
+        match = _LOCK.fullmatch(key.removeprefix(f"{self.prefix}:"))
+        return "".join(match.groups("")) if match else None
+
+
+def lock_value(claim: Claim) -> str:
+    """Return what a lock's key contains: the owner value, the identity, and on a second line a leader's metadata."""
+    value = f"{claim.owner} {claim.identity}"
+    return value if claim.metadata is None else f"{value}\n{claim.metadata}"
+
+
+def parse_holder(description: bytes, token: bytes | None, pttl: int) -> Holder:
+    """Return the holder of a lock. `description` is what follows the owner value."""
+    identity, _, metadata = description.decode(errors="replace").partition("\n")
+    number = int(token) if token and token.isdigit() else None
+    return Holder(identity or None, number, pttl / 1000 if pttl >= 0 else None, metadata or None)
+
+
+def _keys(lock: str) -> Keys:
+    return Keys(lock, f"{lock}:fence", f"{lock}:queue", f"{lock}:waiters")

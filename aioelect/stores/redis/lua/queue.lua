@@ -1,0 +1,53 @@
+-- The queue of waiting processes. This file goes in front of acquire.lua and release.lua.
+--
+-- lock     "<owner> <identity>" while it is held; only the id of a waiter while it is reserved
+-- queue    sorted set: the ids of the waiters, by the time of their arrival
+-- waiters  hash: id -> "<ms that its reservation must last> <time from which it counts as dead>"
+local lock, _, queue, waiters = unpack(KEYS)
+local value, waiter, reservation, channel, permits = unpack(ARGV)
+
+-- The permits of a semaphore are not in KEYS. That is safe in a cluster: they are in the same slot, and since `lock`
+-- itself never exists, the script is refused while that slot is being moved.
+local locks = {lock}
+for number = 1, tonumber(permits) do locks[number] = lock .. (number - 1) end
+
+local function microseconds()
+  local time = redis.call('TIME')
+  return time[1] * 1000000 + time[2]
+end
+
+-- A user without the right to publish still gets locks. Waiters poll then.
+local function publish(message)
+  redis.pcall('PUBLISH', channel, message)
+end
+
+local function join_queue(life)
+  local now = microseconds()
+  redis.call('ZADD', queue, 'NX', string.format('%.0f', now), waiter)
+  redis.call('HSET', waiters, waiter, string.format('%s %.0f', reservation, now + life * 1000))
+  for _, key in ipairs({queue, waiters}) do
+    if redis.call('PTTL', key) < life then redis.call('PEXPIRE', key, life) end
+  end
+end
+
+local function leave_queue(id)
+  if redis.call('ZREM', queue, id) == 1 then redis.call('HDEL', waiters, id) end
+end
+
+-- Return the first waiter that has asked recently, and the length of its reservation.
+local function first_waiter()
+  while true do
+    local id = redis.call('ZRANGE', queue, 0, 0)[1]
+    if not id then return nil end
+    local ms, dead_from = string.match(redis.call('HGET', waiters, id) or '', '^(%d+) (%d+)$')
+    if ms and tonumber(dead_from) > microseconds() then return id, ms end
+    leave_queue(id)
+  end
+end
+
+local function reserve(key, id, ms)
+  leave_queue(id)
+  redis.call('SET', key, id, 'PX', ms)
+  publish(ms .. ' ' .. id)
+end
+

@@ -1,0 +1,154 @@
+"""One Pub/Sub connection for all watchers of an event loop, and polling while it doesn't work.
+
+A message is "<ms>", look again within that time, or "<ms> <waiter>", the name is reserved for that waiter for so long.
+Anything else means: look now.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+
+from redis.asyncio.connection import AbstractConnection
+
+from aioelect._core import clock
+from aioelect._core.log import logger
+from aioelect._core.store import Hint
+from aioelect._core.tasks import Alarm, spawn
+from aioelect.stores.redis.connector import CONNECT_TIMEOUT
+from aioelect.stores.redis.errors import failure_of
+
+POLL_INTERVAL = 0.25
+
+_OBSERVER_DELAY = 0.6  # those that wait for no lock poll less often
+_LINGER = 1.0  # an unused channel stays subscribed for this long, since a busy name is soon watched again
+_LONGEST_PAUSE = 30.0
+_MESSAGE = re.compile(r"([0-9]{1,9})(?: (\w+))?")
+
+_Watcher = tuple[str | None, Hint]
+
+
+class Subscription:
+    """Turns messages into hints."""
+
+    def __init__(self, make_connection: Callable[[], Awaitable[AbstractConnection]]) -> None:
+        self._make_connection = make_connection
+        self._watchers: dict[str, list[_Watcher]] = {}
+        self._live: set[str] = set()  # the channels that the server has confirmed
+        self._changed = Alarm()
+        self._suspect = False
+        self._failures = 0
+        self._task: asyncio.Task[None] | None = None
+        self._poller: asyncio.TimerHandle | None = None
+
+    @contextmanager
+    def watch(self, channel: str, hint: Hint, waiter: str | None) -> Iterator[None]:
+        """See `Store`."""
+        watchers = self._watchers.setdefault(channel, [])
+        watchers.append((waiter, hint))
+        if channel in self._live:
+            hint(0)
+        else:
+            self._changed.ring_within(0)
+            self._start_polling()
+        if self._task is None or self._task.done():
+            self._task = spawn(self._run())
+        try:
+            yield
+        finally:
+            watchers.remove((waiter, hint))
+            if not watchers:
+                del self._watchers[channel]
+                self._changed.ring_within(_LINGER)
+
+    def is_live(self, channel: str) -> bool:
+        """Return whether the messages of a channel arrive."""
+        return channel in self._live
+
+    def reconnect(self) -> None:
+        """Replace the connection. It sends nothing while it waits, so it can't tell by itself that it hangs."""
+        self._suspect = True
+        self._changed.ring_within(0)
+
+    async def aclose(self) -> None:
+        """Close the connection. Watchers that remain go on by polling."""
+        if self._task:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    async def _run(self) -> None:
+        while self._watchers:
+            try:
+                await self._listen(await self._make_connection())
+            except* Exception as errors:  # noqa: BLE001 - the watchers poll meanwhile
+                self._failures += 1
+                failure = failure_of(errors.exceptions[0])
+                if self._failures == 1 and failure.reason in ("noperm", "unknown command"):
+                    logger.warning("Waiters have to poll, since Pub/Sub is refused: %s", failure.error())
+            await asyncio.sleep(min(0.1 * 2 ** min(self._failures, 10), _LONGEST_PAUSE))
+
+    async def _listen(self, connection: AbstractConnection) -> None:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT):
+                await connection.connect()
+            self._suspect = False
+            async with asyncio.TaskGroup() as group:
+                reader = group.create_task(self._read(connection))
+                await self._subscribe(connection)
+                reader.cancel()
+        finally:
+            self._live.clear()
+            self._start_polling()
+            await connection.disconnect(nowait=True)
+
+    async def _subscribe(self, connection: AbstractConnection) -> None:
+        """Keep the server's list of channels up to date, for as long as the connection seems to work."""
+        subscribed: set[str] = set()
+        confirm_by = 0.0
+        while not self._suspect and connection.is_connected:
+            if subscribed <= self._live:
+                confirm_by = clock.now() + CONNECT_TIMEOUT
+            elif clock.now() >= confirm_by:
+                return
+            wanted = set(self._watchers)
+            self._live &= wanted
+            for command, channels in ("SUBSCRIBE", wanted - subscribed), ("UNSUBSCRIBE", subscribed - wanted):
+                if channels:
+                    await connection.send_command(command, *map(str.encode, channels))
+            subscribed = wanted
+            await self._changed.sleep(CONNECT_TIMEOUT)
+
+    async def _read(self, connection: AbstractConnection) -> None:
+        while True:
+            match await connection.read_response():
+                case [b"subscribe", bytes(channel), _]:
+                    self._failures = 0
+                    self._live.add(channel.decode())
+                    self._deliver(channel.decode(), "0")
+                case [b"unsubscribe", bytes(channel), _]:
+                    self._live.discard(channel.decode())
+                    self._changed.ring_within(0)  # it may be watched again by now
+                case [b"message", bytes(channel), bytes(message)]:
+                    self._deliver(channel.decode(), message.decode(errors="replace"))
+
+    def _deliver(self, channel: str, message: str) -> None:
+        match = _MESSAGE.fullmatch(message)
+        seconds, chosen = (int(match[1]) / 1000, match[2]) if match else (0.0, None)
+        checked = False
+        for waiter, hint in self._watchers.get(channel, ()):
+            if waiter in (None, chosen):
+                hint(0)
+            elif not (chosen and checked):  # one waiter is enough to see whether the chosen one has come
+                hint(seconds)
+                checked = True
+
+    def _start_polling(self) -> None:
+        if self._poller is None and self._watchers:
+            self._poller = asyncio.get_running_loop().call_later(POLL_INTERVAL, self._poll)
+
+    def _poll(self) -> None:
+        self._poller = None
+        for channel in self._watchers.keys() - self._live:
+            for waiter, hint in self._watchers[channel]:
+                hint(0 if waiter else _OBSERVER_DELAY)
+            self._start_polling()
