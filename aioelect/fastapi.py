@@ -1,107 +1,93 @@
-"""A lock as a FastAPI dependency: a route takes it in its signature, for example one for each order."""
-
-# No `from __future__ import annotations` here: FastAPI can't resolve names that are imported inside a function.
+"""A lock that a FastAPI route takes in its signature, such as one for each order. It needs FastAPI 0.121 or newer."""
 
 import inspect
-from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, Union, Unpack
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
+from typing import Annotated
 
-from aioelect._claim.session import Options
-from aioelect._claim.term import Term
-from aioelect._claim.timing import Duration
-from aioelect._errors import ConfigurationError, LeaseLost, NotAcquired, StaleToken, StoreError
+from fastapi import Depends, HTTPException, params
+
+from aioelect._arguments import StoreLike
+from aioelect._core import checks
+from aioelect._core.checks import Duration
+from aioelect._core.settings import TokenSource
 from aioelect._lock import FencedLock
-
-if TYPE_CHECKING:
-    from starlette.requests import HTTPConnection
-
-    from aioelect._stores.opening import Client
+from aioelect._term import Term
+from aioelect.errors import ConfigurationError, LeaseLost, NotAcquired, StaleToken, StoreError
+from aioelect.events import Listener
+from aioelect.stores.memory import MemoryStore
 
 __all__ = ["locked"]
 
-_AGAIN = {"Retry-After": "1"}
+_RETRY = {"Retry-After": "1"}
 
 
 def locked(
-    redis: Union["Client", "Callable[[HTTPConnection], Client]"],
-    name: Union[str, "Callable[[HTTPConnection], str]"],
+    store: StoreLike | Callable[..., StoreLike | Awaitable[StoreLike] | AsyncIterator[StoreLike]],
+    name: str | Callable[..., str | Awaitable[str]],
     *,
     ttl: Duration = 15.0,
     wait: Duration | None = 5.0,
-    **options: Unpack[Options],
-) -> Any:  # what FastAPI's own Depends() returns
-    """A dependency that holds a `FencedLock` while the route runs, and gives it the term.
+    min_hold: Duration = 0.0,
+    identity: str | None = None,
+    prefix: str | None = None,
+    tokens: TokenSource | None = None,
+    listeners: Iterable[Listener] | None = None,
+) -> params.Depends:
+    """Return a dependency that holds a `FencedLock` while the route runs, and gives it the term.
 
-    The lock is released before the response goes out. If another request holds it for longer than `wait`, the answer is
-    409. If the lock is lost, a guard refuses the write, or Redis can't be reached, it is 503. The answer names no host
-    and no process.
+    The lock is released before the response is sent. The client gets 409 if others had the lock for the whole `wait`,
+    and 503 if the lock is lost, the store fails or a guard refuses a write. It gets 422 if its input makes no valid name.
 
     Args:
-        redis: a client, or a function that gets it from the request.
-        name: of the lock, with path parameters in braces ("order:{order_id}"); or a function of the request.
-        ttl, wait, and all other options: as for `FencedLock`.
+        store: a client or a store, or a FastAPI dependency that gives one.
+        name: a fixed name, or a FastAPI dependency that returns the name. Annotate its parameters as in the route, so
+            that "/orders/7" and "/orders/07" share a lock.
+        ttl, wait, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`, but `wait` is 5 s by default.
+
+    Raises:
+        ConfigurationError: an argument is refused.
 
     Examples:
-        >>> OrderLock = Annotated[Term, locked(redis, "order:{order_id}")]  # doctest: +SKIP
-        >>> @app.post("/orders/{order_id}/pay")
-        ... async def pay(order_id: int, term: OrderLock) -> None: ...
+        >>> async def order_name(order_id: int) -> str:
+        ...     return f"order:{order_id}"
+        >>> async def pay(order_id: int, term: Annotated[Term, locked(redis, order_name)]) -> None: ...
     """
-    from fastapi import Depends, HTTPException, __version__
-    from pydantic import ValidationError
-    from starlette.requests import HTTPConnection
+    if isinstance(name, str) and "{" in name:
+        raise checks.refuse("name", name, "a fixed name, or a function like `def order_name(order_id: int) -> str`")
+    make_lock = partial(
+        FencedLock, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, tokens=tokens, listeners=listeners
+    )
+    make_lock(MemoryStore() if callable(store) else store, name)  # refuses bad arguments before the first request
+    get_store, get_name = _dependency("store", store), _dependency("name", name)
 
-    scope: dict[str, Any] = {"scope": "function"} if "scope" in inspect.signature(Depends).parameters else {}
-    if not scope and tuple(map(int, __version__.split(".")[:2])) >= (0, 118):
-        raise ConfigurationError(
-            f"FastAPI {__version__} would release the lock after the response: use 0.121 or newer", reason="fastapi"
-        )
-
-    async def lock(request: HTTPConnection) -> AsyncIterator[Term]:
-        client = redis(request) if callable(redis) else redis
+    async def hold(
+        store: Annotated[StoreLike, Depends(get_store)], name: Annotated[str, Depends(get_name)]
+    ) -> AsyncIterator[Term]:
         try:
-            wanted = name.format_map(_path(request)) if isinstance(name, str) else name(request)
-            section = FencedLock(client, wanted, ttl=ttl, wait=wait, **options)
-        except (ConfigurationError, ValidationError) as error:
-            if isinstance(error, ConfigurationError) and error.reason != "name":
-                raise
-            raise HTTPException(422, "a value in the path is not valid") from error
-        term: Term | None = None
+            checks.name("name", name)
+        except ConfigurationError as error:
+            raise HTTPException(422, "a parameter is too long, or has characters that are not allowed") from error
         try:
-            async with section as term:
+            async with make_lock(store, name, prefix=prefix) as term:
                 yield term
-        except (NotAcquired, LeaseLost, StaleToken, StoreError) as error:
-            refused = isinstance(error, StaleToken) and term is not None and error.token == term.token
-            if error.name != wanted and not refused:  # raised by another lock in the route
-                raise
-            if isinstance(error, NotAcquired):
-                raise HTTPException(409, "somebody else is working on this: try again", _AGAIN) from error
-            raise HTTPException(503, "not available at the moment: try again", _AGAIN) from error
+        # Our own messages name hosts and processes, so clients don't get to see them.
+        except NotAcquired as error:
+            raise HTTPException(409, "somebody else is working on this: try again", _RETRY) from error
+        except (LeaseLost, StaleToken, StoreError) as error:
+            raise HTTPException(503, "not available at the moment: try again", _RETRY) from error
 
-    return Depends(lock, **scope)
+    return params.Depends(hold, scope="function")
 
 
-class _Path(dict[str, object]):
-    def __missing__(self, field: str) -> object:
-        known = ", ".join(self) or "none"
-        raise ConfigurationError(
-            f"the lock's name needs the path parameter {field!r}; this route has: {known}. For anything else, pass a "
-            "function of the request",
-            reason="path",
-        )
+def _dependency(argument: str, value: object) -> Callable[..., object]:
+    async def constant() -> object:
+        return value
 
-
-def _path(request: "HTTPConnection") -> _Path:
-    """Return the path parameters as the route or its dependencies get them: "/orders/07" has the lock of order 7."""
-    found = _Path(request.path_params)
-    route: Any = request.scope.get("route")
-    functions = [route.dependant] if hasattr(route, "dependant") else []
-    converted = set[str]()
-    for function in functions:  # the route first; if it doesn't declare a parameter, the nearest dependency that does
-        functions += function.dependencies
-        for field in function.path_params:
-            if field.alias in found and field.alias not in converted:
-                converted.add(field.alias)
-                found[field.alias], errors = field.validate(found[field.alias], {}, loc=("path", field.alias))
-                if errors:
-                    raise ConfigurationError(f"the path parameter {field.alias!r} is not valid", reason="name")
-    return found
+    if not callable(value):
+        return constant
+    for parameter in inspect.signature(value).parameters.values():
+        if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+            # FastAPI would pass the client's raw text, and one order could have several locks.
+            raise checks.refuse(argument, value, f"a function with a type annotation for {parameter.name!r}")
+    return value

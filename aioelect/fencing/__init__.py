@@ -1,27 +1,29 @@
-"""Guards that refuse late writes, from a holder that has lost its lock.
+"""Guards that refuse late writes from a holder that has lost its lock.
 
-No lock can do that: a process may freeze after its last check, for longer than the ttl, and then write. Each term has a
-token that is higher than every earlier one of its name. These guards send it with the write, and the database compares
-it.
+No lock can do that: a process may freeze after its last check, for longer than the ttl, and then write. So a guard
+sends the term's token with the write, and the database refuses it if it has seen a higher one. The idea is from Martin
+Kleppmann, "How to do distributed locking" (2016).
+
+Each name, and each permit of a semaphore, has its own tokens. Always write a given row or key under the same one.
 """
 
-from aioelect._claim.tokens import TokenSource
-
-from ._checks import Gate, refuse_stale
-from ._sql import fence_table, fence_trigger, token_sequence
-from .etcd import EtcdGuard
-from .postgres import PostgresGuard, PostgresSequence, stale_token
-from .redis import RedisGuard
-from .sqlite import SqliteGuard
+from aioelect._core.settings import TokenSource
+from aioelect.fencing._fence import TransactionTimeout, stale_token
+from aioelect.fencing._schema import add_fence_table, fence_table, fence_trigger, token_sequence
+from aioelect.fencing._tokens import Gate, refuse_stale
+from aioelect.fencing.postgres import PostgresGuard, PostgresSequence
+from aioelect.fencing.redis import RedisGuard
+from aioelect.fencing.sqlite import SqliteGuard
 
 __all__ = [
-    "EtcdGuard",
     "Gate",
     "PostgresGuard",
     "PostgresSequence",
     "RedisGuard",
     "SqliteGuard",
     "TokenSource",
+    "TransactionTimeout",
+    "add_fence_table",
     "fence_table",
     "fence_trigger",
     "refuse_stale",

@@ -1,23 +1,54 @@
 """SQL statements as text, with parameters `$1`, `$2`, ..."""
 
-from __future__ import annotations
+# ruff: noqa: S608 - all names pass through identifier()
 
+import math
 import re
 from collections.abc import Mapping, Sequence
-from importlib import resources
 
-from aioelect._errors import ConfigurationError
+from aioelect._core import checks
+
+Statement = tuple[str, Sequence[object]]
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)?")
 _PARAMETER = re.compile(r"\$(\d+)")
 
+# The timeouts are set before the row is locked, so that a holder that freezes can't block the next one for long.
+# - Stricter timeouts stay. Those that the server doesn't know are skipped: transaction_timeout came with PostgreSQL 17.
+# - Each is first set to 0, because a running transaction_timeout ignores any other new value.
+# - Without the connection check, which Windows lacks, a statement keeps its locks after its client has died.
+_ADVANCE = """
+WITH wanted (name, ms) AS (
+    VALUES
+        ('statement_timeout', CAST($3 AS bigint)),
+        ('lock_timeout', CAST($3 AS bigint)),
+        ('idle_in_transaction_session_timeout', CAST($3 AS bigint)),
+        ('transaction_timeout', CAST($3 AS bigint)),
+        ('client_connection_check_interval', CASE WHEN version() ~* 'mingw|visual|msvc' THEN 0 ELSE 100 END)
+), stricter (name, ms) AS MATERIALIZED (
+    SELECT name, CAST(least(ms, nullif(extract(epoch FROM CAST(current_setting(name) AS interval)), 0) * 1000) AS int)
+    FROM wanted WHERE current_setting(name, true) IS NOT NULL
+), applied AS (
+    SELECT count(CASE set_config(name, '0', true) WHEN '0' THEN set_config(name, CAST(ms AS text), true) END)
+    FROM stricter
+)
+INSERT INTO {table} AS fence (resource, token, seen_at)
+SELECT CAST($1 AS text), CAST($2 AS bigint), clock_timestamp() FROM applied
+ON CONFLICT (resource) DO UPDATE SET token = greatest(fence.token, excluded.token), seen_at = excluded.seen_at
+RETURNING token
+"""
 
-def identifier(field: str, name: object) -> str:
+_ADVANCE_SQLITE = """
+INSERT INTO {table} (resource, token, seen_at) VALUES ($1, $2, CURRENT_TIMESTAMP)
+ON CONFLICT (resource) DO UPDATE SET token = max(token, excluded.token), seen_at = excluded.seen_at
+RETURNING token
+"""
+
+
+def identifier(argument: str, name: object) -> str:
     """Return the name of a table or column in quotes, so its case counts. It may have a schema before a dot."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
-        raise ConfigurationError(
-            f"{field}={name!r}; expected letters, digits and underscores, and a schema before a dot", reason=field
-        )
+        raise checks.refuse(argument, name, "letters, digits and underscores, with an optional schema before a dot")
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
@@ -28,22 +59,22 @@ def named(sql: str, parameters: Sequence[object], form: str = r":p\1") -> tuple[
 
 def update_of_row(
     table: str, where: Mapping[str, object], values: Mapping[str, object], column: str, token: int
-) -> tuple[str, Sequence[object]]:
-    """Return an UPDATE that only writes if the row has no newer token, and its parameters."""
+) -> Statement:
+    """Return an UPDATE that only writes if the row has no newer token."""
     fence = identifier("column", column)
     sets = [f"{identifier('values', name)} = ${number}" for number, name in enumerate(values, 2)]
     row = _row(where, 2 + len(values))
     sql = (
-        f"UPDATE {identifier('table', table)} SET {', '.join([f'{fence} = $1', *sets])} "  # noqa: S608 - names are checked
-        f"WHERE {row} AND coalesce({fence}, 0) <= $1"
+        f"UPDATE {identifier('table', table)} SET {', '.join([f'{fence} = $1', *sets])} "
+        f"WHERE {row} AND coalesce({fence}, 0) <= $1 RETURNING 1"
     )
     return sql, [token, *values.values(), *where.values()]
 
 
-def newest_in_row(table: str, where: Mapping[str, object], column: str) -> tuple[str, Sequence[object]]:
-    """Return a SELECT for the token of a row, and its parameters."""
+def newest_in_row(table: str, where: Mapping[str, object], column: str) -> Statement:
+    """Return a SELECT for the token of a row."""
     fence = identifier("column", column)
-    sql = f"SELECT {fence} FROM {identifier('table', table)} WHERE {_row(where, 1)}"  # noqa: S608 - names are checked
+    sql = f"SELECT {fence} FROM {identifier('table', table)} WHERE {_row(where, 1)}"
     return sql, list(where.values())
 
 
@@ -52,39 +83,24 @@ def row_label(table: str, where: Mapping[str, object]) -> str:
     return f"{table} {', '.join(f'{name}={value!r}' for name, value in where.items())}"
 
 
+def advance_fence(dialect: str, table: str, resource: str, token: int, timeout: float) -> Statement:
+    """Return the statement that locks the row of a resource, and stores and returns the higher of the two tokens."""
+    if dialect == "sqlite":
+        return _ADVANCE_SQLITE.format(table=table), [resource, token]
+    return _ADVANCE.format(table=table), [resource, token, math.ceil(timeout * 1000)]
+
+
+def prune_fence(dialect: str, table: str, older_than: checks.Duration) -> Statement:
+    """Return a DELETE for the rows that nobody has used lately."""
+    # No ttl is longer than a day, so by then every term that the row could refuse fails its own check.
+    seconds = checks.seconds("older_than", older_than, least=86400)
+    if dialect == "sqlite":
+        return f"DELETE FROM {table} WHERE seen_at < datetime('now', $1) RETURNING 1", [f"-{seconds} seconds"]
+    old = f"SELECT resource FROM {table} WHERE seen_at < now() - make_interval(secs => $1) FOR UPDATE SKIP LOCKED"
+    return f"DELETE FROM {table} WHERE resource IN ({old}) RETURNING 1", [seconds]
+
+
 def _row(where: Mapping[str, object], first: int) -> str:
     if not where:
-        raise ConfigurationError("where={}; expected the key of one row", reason="where")
+        raise checks.refuse("where", where, "the key of one row")
     return " AND ".join(f"{identifier('where', name)} = ${number}" for number, name in enumerate(where, first))
-
-
-def fence_table(table: str = "aioelect_fence") -> str:
-    """The DDL of the fence table, for your migrations; it also lies in the package, as `fencing/sql/fence_table.sql`.
-
-    Run it before the first process that uses `PostgresGuard.transaction` is started.
-
-    Examples:
-        >>> await connection.execute(fence_table())  # doctest: +SKIP
-    """
-    return _file("fence_table").replace("aioelect_fence", identifier("table", table))
-
-
-def token_sequence(sequence: str = "aioelect_token") -> str:
-    """The DDL of the sequence behind `PostgresSequence`; also in the package, as `fencing/sql/token_sequence.sql`."""
-    return _file("token_sequence").replace("aioelect_token", identifier("sequence", sequence))
-
-
-def fence_trigger(table: str, column: str = "fence_token") -> str:
-    """The DDL of a trigger that refuses updates with an older token, whoever writes to `table`.
-
-    For PostgreSQL 14 and up. It also lies in the package, as `fencing/sql/fence_trigger.sql`. The error has SQLSTATE
-    ZF001, and `PostgresGuard` makes a StaleToken of it.
-    """
-    identifier("column", column)
-    text = _file("fence_trigger").replace("guarded_table", identifier("table", table))
-    text = text.replace(".fence_token", f".{identifier('column', column)}")
-    return text.replace("'fence_token'", f"'{column}'")
-
-
-def _file(name: str) -> str:
-    return resources.files(__package__).joinpath("sql", f"{name}.sql").read_text(encoding="utf-8")

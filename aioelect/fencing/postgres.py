@@ -1,167 +1,96 @@
-"""Guards for what is written to PostgreSQL, through asyncpg, psycopg 3 or SQLAlchemy 2."""
+"""Fencing in PostgreSQL, through SQLAlchemy 2, asyncpg or psycopg 3."""
 
-from __future__ import annotations
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from datetime import timedelta
+from typing import Generic, Protocol, TypeVar, cast, overload
 
-import re
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
+import anyio
 
-from aioelect._claim.term import Term
-from aioelect._claim.timing import Duration
-from aioelect._errors import AioelectError, ConfigurationError, StaleToken
+from aioelect._core.checks import Duration
+from aioelect._term import Term
+from aioelect.fencing import _sql
+from aioelect.fencing._drivers import connector
+from aioelect.fencing._fence import TIMEOUT, Fence
+from aioelect.fencing._tokens import refuse_stale, token_of
 
-from . import _sql
-from ._checks import GuardedWrite, check_token, refuse_stale, stale
-from ._drivers import Link, driver_for, shielded_exit, sqlstate
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
-if TYPE_CHECKING:
-    import asyncpg
-    import psycopg
-    import psycopg_pool
-    from sqlalchemy.ext import asyncio as sqlalchemy
-
-__all__ = ["PostgresGuard", "PostgresSequence", "stale_token"]
-
-C = TypeVar("C")
-PsycopgConnection = TypeVar("PsycopgConnection", bound="psycopg.AsyncConnection[Any]")
-
-_ADMISSION = 5.0  # seconds that `admit` may take
-_EARLY = 0.01  # seconds that the server may be early, since it counts in whole milliseconds
-_STALE = "ZF001"  # raised by our trigger
-_NO_SERIAL_ORDER = "40001"
-_NO_TABLE = "42P01"
-
-# Set before the row is locked. If the holder freezes from then on, the server ends its transaction when its time is up,
-# so that it can't block the next holder. Stricter limits that are already set stay.
-_LIMITS = ("lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout")
+_ROLLBACK_TIMEOUT = 2.0
 
 
-def _claim_statement(table: str) -> str:
-    """Return the statement that limits the transaction, locks the row of the resource and stores the newer token."""
-
-    def bounded(name: str) -> str:
-        present = f"extract(epoch FROM CAST(current_setting('{name}') AS interval)) * 1000"
-        return f"CAST(ceil(least(nullif({present}, 0), life)) AS text)"
-
-    limits = ", ".join(f"set_config('{name}', {bounded(name)}, true)" for name in _LIMITS)
-    # PostgreSQL 17 and up: a limit for the whole transaction. A running limit ignores a new value, so turn it off
-    # first.
-    off = "left(set_config('transaction_timeout', '0', true), 0)"
-    whole = f"set_config('transaction_timeout', concat({bounded('transaction_timeout')}, {off}), true)"
-    # Without this, a statement goes on when its client is gone, and keeps its locks. PostgreSQL 14 and up, not on
-    # Windows.
-    watched = "set_config('client_connection_check_interval', '100', true)"
-    return f"""\
-INSERT INTO {table} AS fence (resource, token, seen_at)
-SELECT CAST($1 AS text), CAST($2 AS bigint), clock_timestamp()
-FROM (
-    SELECT {limits},
-        CASE WHEN current_setting('transaction_timeout', true) IS NOT NULL THEN {whole} END,
-        CASE WHEN current_setting('client_connection_check_interval', true) = '0'
-            AND version() !~* 'mingw|visual|msvc' THEN {watched} END
-    FROM (SELECT CAST($3 AS bigint) AS life) AS given
-) AS limits
-ON CONFLICT (resource) DO UPDATE
-SET token = greatest(fence.token, excluded.token), seen_at = excluded.seen_at
-RETURNING token"""  # noqa: S608 - the name is checked
+# Protocols, because to a type checker the class of a driver that is not installed would match every argument.
+class _Engine(Protocol[T_co]):
+    def connect(self) -> AbstractAsyncContextManager[T_co]: ...
 
 
-class PostgresGuard(Generic[C]):
-    """Refuse late writes to PostgreSQL, from a holder that has lost its lock.
+class _PsycopgPool(Protocol[T_co]):
+    def connection(self) -> AbstractAsyncContextManager[T_co]: ...
 
-    There are three ways. `transaction` protects everything that you write inside it, by a row of the fence table.
-    `update` writes one row that has a column for the token. A trigger (`fence_trigger`) also protects a table from
-    programs without a guard. Tokens of different lock names can't be compared, so use one name for each thing you write
-    to.
+
+class _AsyncpgPool(Protocol[T_co]):
+    def acquire(self) -> AbstractAsyncContextManager[T_co]: ...
+
+
+class PostgresGuard(Generic[T]):
+    """Refuses late writes to PostgreSQL from a holder that has lost its lock.
 
     Args:
-        target: an asyncpg pool or connection, a psycopg `AsyncConnectionPool` or `AsyncConnection`, or SQLAlchemy's
-            `AsyncEngine`, `AsyncConnection` or `AsyncSession`. Making a guard is cheap: make one per session.
-        table: the fence table, see `fence_table`.
+        target: SQLAlchemy's `async_sessionmaker` (recommended), `AsyncSession`, `AsyncEngine` or `AsyncConnection`,
+            which may be on SQLite in tests; or an async pool or connection of asyncpg or psycopg. For sync sessions,
+            see `aioelect.blocking.PostgresGuard`.
+        table: the fence table; see `add_fence_table` and `fence_table`.
 
     Raises:
         ConfigurationError: an argument is refused.
 
     Examples:
-        >>> guard = PostgresGuard(pool)  # doctest: +SKIP
-        >>> async with FencedLock(redis, "stock") as term, guard.transaction(term) as connection:
-        ...     await connection.execute("UPDATE stock SET qty = qty - 5 WHERE sku = $1", "SKU-001")
+        >>> async def sell(pool) -> None:
+        ...     async with FencedLock(redis, "stock") as term, PostgresGuard(pool).transaction(term) as connection:
+        ...         await connection.execute("UPDATE stock SET qty = qty - 5 WHERE sku = 'SKU-001'")
     """
 
     @overload
     def __init__(
-        self: PostgresGuard[PsycopgConnection],
-        target: psycopg_pool.AsyncConnectionPool[PsycopgConnection] | PsycopgConnection,
-        *,
-        table: str = ...,
+        self, target: Callable[[], T] | _Engine[T] | _PsycopgPool[T] | _AsyncpgPool[T], *, table: str = ...
     ) -> None: ...
     @overload
-    def __init__(
-        self: PostgresGuard[sqlalchemy.AsyncConnection],
-        target: sqlalchemy.AsyncEngine | sqlalchemy.AsyncConnection,
-        *,
-        table: str = ...,
-    ) -> None: ...
-    @overload
-    def __init__(
-        self: PostgresGuard[sqlalchemy.AsyncSession], target: sqlalchemy.AsyncSession, *, table: str = ...
-    ) -> None: ...
-    @overload
-    def __init__(
-        self: PostgresGuard[asyncpg.Connection], target: asyncpg.Pool | asyncpg.Connection, *, table: str = ...
-    ) -> None: ...
+    def __init__(self, target: T, *, table: str = ...) -> None: ...
     def __init__(self, target: object, *, table: str = "aioelect_fence") -> None:
-        self._driver = driver_for(target)
-        self._table = table
-        self._claim = _claim_statement(_sql.identifier("table", table))
+        self._connect = connector(target)
+        self._table = _sql.identifier("table", table)
 
     @asynccontextmanager
     async def transaction(
-        self, term: Term | int, *, resource: str | None = None, limit: Duration | None = None
-    ) -> AsyncIterator[C]:
-        """A transaction that first checks the token, and is refused if a newer holder has written.
+        self, term: Term | int, *, resource: str | None = None, timeout: Duration = TIMEOUT
+    ) -> AsyncIterator[T]:
+        """Give a session or connection in a transaction, unless a newer holder has written.
 
-        Only one transaction at a time runs for each resource; others wait. Keep it short: the server ends it after the
-        time that your lock had left when it began, so that a frozen holder can't block the next one. (Before PostgreSQL
-        17, this time starts again with each statement.)
-
-        Waits for its turn, at most for that time. A cancellation, or an error in the block, rolls back and comes out
-        unchanged.
+        Transactions on one resource run one at a time. The end of the block commits. An error or a cancellation in the
+        block rolls back. In a session of your own, a transaction that has only read is ended first, and the objects
+        are loaded again.
 
         Args:
-            term: the term; or a token that you have received, with `resource` and `limit`.
-            resource: what you write to; default: the term's name.
-            limit: seconds that it may take; default, and at most: the time that the lock has left.
+            term: the term, or a token that you have received. A bare token needs a `resource`.
+            resource: what you write to. Default: the term's name and permit.
+            timeout: seconds or timedelta after which PostgreSQL ends the transaction, so that a frozen holder can't
+                block the next one for longer. Default: 30 s. Before PostgreSQL 17, it restarts with each statement.
 
         Raises:
-            StaleToken: a newer holder has written. Raised before the block, or by a trigger inside it.
-            LeaseLost, NotHeld: the lock is lost or released. Checked before the block and before the commit.
-            ConfigurationError: there is no fence table, or the connection is in a transaction already.
+            StaleToken: a newer holder has written.
+            LeaseLost, NotHeld: the term is over. This is checked before the block and before the commit.
+            TransactionTimeout: the transaction took longer than `timeout`.
+            ConfigurationError: there is no fence table, or the connection is in a transaction or in AUTOCOMMIT.
         """
-        write = GuardedWrite.of(term, resource, limit)
-        while True:
-            begun = over = False
-            try:
-                async with shielded_exit(self._driver.link()) as link:
-                    if link.begun:
-                        raise ConfigurationError(
-                            "the connection is in a transaction already, so its earlier writes would be unguarded: "
-                            "commit it first, or give the guard a pool or an engine",
-                            reason="transaction",
-                        )
-                    async with shielded_exit(link.transaction()):
-                        await self._admit(link, write)
-                        begun = True
-                        yield cast("C", link.handle)
-                        over = True
-                        write.check()
-                return
-            except Exception as error:
-                if not begun and sqlstate(error) == _NO_SERIAL_ORDER and write.remaining() > 0:
-                    continue  # another transaction came first: start again, and see its token
-                self._explain(error, write, begun=begun, over=over)
-                raise
+        fence = Fence(self._table, term, resource, timeout)
+        with fence.explaining_errors():
+            async with _clean_exit(self._connect()) as link, _clean_exit(link.transaction()):
+                (newest,) = await link.fetch(*fence.statement(link.dialect()))
+                fence.admit(newest)
+                await link.prepare()
+                yield cast(T, link.handle)
+                fence.check()
 
     async def update(
         self,
@@ -174,111 +103,80 @@ class PostgresGuard(Generic[C]):
     ) -> int:
         """Write one row that has a column for the token: `UPDATE ... WHERE key AND fence_token <= token`.
 
-        On a pool or an engine this is committed at once. On a connection or session of yours, it is part of your
-        transaction. Waits for the statement. A cancelled call may or may not have written.
+        On a session or connection of your own, this is part of your transaction. Otherwise it is committed at once. A
+        cancelled call may or may not have written.
 
         Args:
             term: the term, or a token that you have received.
-            table: the table, a schema before a dot.
+            table: the table, as "name" or "schema.name".
             where: the key of the row.
             values: the columns to set, and their values.
             column: the column for the token, a BIGINT.
 
         Returns:
-            How many rows were written; 0: there is no such row.
+            The number of rows written, which is 0 if there is no such row.
 
         Raises:
             StaleToken: the row has a newer token.
         """
-        token = check_token(term)
-        resource = _sql.row_label(table, where)
-        async with self._driver.unit() as link:
-            sql, parameters = _sql.update_of_row(table, where, values, column, token)
-            try:
-                written = await link.rows(f"{sql} RETURNING 1", parameters)
-            except Exception as exc:
-                if (refused := stale_token(exc)) is not None:
-                    raise refused from exc
-                raise
+        token = token_of(term)
+        async with self._connect() as link:
+            written = await link.fetch(*_sql.update_of_row(table, where, values, column, token))
             if not written:
-                for (newest,) in await link.rows(*_sql.newest_in_row(table, where, column)):
-                    refuse_stale(resource, token, newest)
+                for newest in await link.fetch(*_sql.newest_in_row(table, where, column)):
+                    refuse_stale(_sql.row_label(table, where), token, newest)
         return len(written)
 
     async def admit(self, resource: str, token: int) -> None:
-        """Accept a token and remember it, without a write of yours; see `Gate`. Waits at most 5 s.
-
-        Raises:
-            StaleToken: a newer token was accepted before.
-        """
-        async with self.transaction(token, resource=resource, limit=_ADMISSION):
+        """Store a token, in an empty `transaction()`. See `Gate`."""
+        async with self.transaction(token, resource=resource):
             pass
 
-    async def _admit(self, link: Link, write: GuardedWrite) -> None:
-        write.check()
-        life = max(1, int(write.remaining() * 1000))
-        ((newest,),) = await link.rows(self._claim, [write.resource, write.token, life])
-        refuse_stale(write.resource, write.token, newest)
-        if not await link.in_transaction():
-            raise ConfigurationError(
-                "the connection commits every statement by itself (AUTOCOMMIT), so nothing would be guarded: give the "
-                "guard an engine with another isolation level",
-                reason="autocommit",
-            )
+    async def prune(self, older_than: Duration = timedelta(days=7)) -> int:
+        """Delete the fence table's rows that were last used longer ago than this (at least a day). Return how many.
 
-    def _explain(self, error: BaseException, write: GuardedWrite, *, begun: bool, over: bool) -> None:
-        """Raise an error that says more than the driver's, if there is one."""
-        if begun and sqlstate(error) != _STALE and write.remaining() < _EARLY:
-            error.add_note(
-                "the server ends a guarded transaction after the time that the lock had left when it began: make it "
-                "shorter, or call term.renew() before it"
-            )
-        if begun and not over:
-            if (refused := stale_token(error)) is not None:
-                raise refused from error
-        elif sqlstate(error) == _NO_TABLE and not begun:
-            raise ConfigurationError(
-                f"there is no fence table {self._table!r}: run the SQL that fence_table({self._table!r}) returns",
-                reason="table",
-            ) from error
-        elif not isinstance(error, AioelectError):
-            try:
-                write.check()
-            except AioelectError as lost:
-                raise lost from error
-
-
-def stale_token(error: BaseException) -> StaleToken | None:
-    """The StaleToken for an error of the trigger, from whichever driver; None for any other error."""
-    if sqlstate(error) != _STALE:
-        return None
-    text = str(getattr(error, "orig", None) or error)
-    match = re.search(r"(\S+): token (\d+) is older than (\d+)", text)
-    return None if match is None else stale(match[1], int(match[2]), int(match[3]))
+        A holder that wakes up even later is still refused, because its term has expired. That doesn't hold for a bare
+        token, or on a paused virtual machine whose clock stood still, so choose a time longer than any such delay. It
+        commits as `update()` does.
+        """
+        async with self._connect() as link:
+            return len(await link.fetch(*_sql.prune_fence(link.dialect(), self._table, older_than)))
 
 
 class PostgresSequence:
-    """Fencing tokens from a sequence in PostgreSQL: they rise even if Redis loses all its data.
-
-    Pass it as `tokens=`. One sequence serves any number of names, and is asked once for each term.
+    """Fencing tokens from a sequence in PostgreSQL, which rise whatever happens to the store. Pass it as `tokens`.
 
     Args:
-        target: as for `PostgresGuard`; a pool or an engine suits best.
-        sequence: its name, see `token_sequence`.
+        target: a sessionmaker, an engine or a pool, as for `PostgresGuard`.
+        sequence: its name; see `token_sequence`. One sequence serves any number of locks.
 
     Raises:
         ConfigurationError: an argument is refused.
 
     Examples:
-        >>> lock = FencedLock(redis, "stock", tokens=PostgresSequence(pool))  # doctest: +SKIP
+        >>> def stock_lock(pool) -> FencedLock:
+        ...     return FencedLock(redis, "stock", tokens=PostgresSequence(pool))
     """
 
     def __init__(self, target: object, *, sequence: str = "aioelect_token") -> None:
-        self._driver = driver_for(target)
+        self._connect = connector(target)
         self._sequence = _sql.identifier("sequence", sequence)
 
-    async def __call__(self, name: str) -> int:  # noqa: ARG002 - one sequence serves all names
-        """The next number; waits for one statement."""
-        async with self._driver.unit() as link:
-            ((token,),) = await link.rows("SELECT nextval(CAST(CAST($1 AS text) AS regclass))", [self._sequence])
-        return int(token)
+    async def __call__(self, _name: str, /) -> int:
+        """Return the next token."""
+        async with self._connect() as link:
+            (token,) = await link.fetch("SELECT nextval(CAST(CAST($1 AS text) AS regclass))", [self._sequence])
+        return token
+
+
+@asynccontextmanager
+async def _clean_exit(context: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+    """Let a rollback run even in a cancelled anyio scope, and don't let its failure hide the block's own error."""
+    value = await context.__aenter__()
+    try:
+        yield value
+    except BaseException as error:
+        with anyio.move_on_after(_ROLLBACK_TIMEOUT, shield=True), suppress(Exception):
+            await context.__aexit__(type(error), error, error.__traceback__)
+        raise
+    await context.__aexit__(None, None, None)

@@ -1,22 +1,17 @@
 """A guard for what is written to Redis: the token is compared and the write is done in one script."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
+from datetime import timedelta
 from importlib import resources
-from typing import TYPE_CHECKING, cast
 
-from aioelect._claim.term import Term
-from aioelect._claim.timing import Duration, seconds
-from aioelect._errors import ConfigurationError, StoreRejected
+from redis.asyncio import Redis, RedisCluster
 
-from ._checks import check_resource, check_token, refuse_stale
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis, RedisCluster
-
-__all__ = ["RedisGuard"]
+from aioelect._core import checks
+from aioelect._core.checks import Duration
+from aioelect._term import Term
+from aioelect.errors import ConfigurationError
+from aioelect.fencing._tokens import refuse_stale, resource_of, token_of
 
 Value = str | bytes | int | float
 
@@ -25,10 +20,9 @@ _NOTHING = "return 1"
 
 
 class RedisGuard:
-    """Refuse late writes to Redis, from a holder that has lost its lock.
+    """Refuses late writes to Redis from a holder that has lost its lock.
 
-    The newest token for each key is kept in a second key, in the same hash slot. It outlives the data. Tokens of
-    different lock names can't be compared, so use one name for each key.
+    The newest token for each key is kept in a second key, in the same hash slot. It outlives the data.
 
     Args:
         redis: a client of the server that you write to, a `redis.asyncio.Redis` or `RedisCluster`.
@@ -39,21 +33,19 @@ class RedisGuard:
         ConfigurationError: an argument is refused.
 
     Examples:
-        >>> async with FencedLock(redis, "SKU-001") as term:  # doctest: +SKIP
+        >>> async with FencedLock(redis, "SKU-001") as term:
         ...     await RedisGuard(redis).set(term, "qty:SKU-001", 95)
     """
 
     def __init__(
-        self, redis: Redis | RedisCluster, *, prefix: str = "aioelect:seen", retention: Duration = 7 * 24 * 3600.0
+        self, redis: Redis | RedisCluster, *, prefix: str = "aioelect:seen", retention: Duration = timedelta(days=7)
     ) -> None:
         self._redis = redis
-        if not prefix or "{" in prefix or "}" in prefix:
-            raise ConfigurationError(f"prefix={prefix!r}; expected some text without braces", reason="prefix")
-        self._prefix = prefix
-        self._retention = round(seconds("retention", retention, least=1.0) * 1000)
+        self._prefix = checks.name("prefix", prefix)
+        self._retention = round(checks.seconds("retention", retention, least=1.0) * 1000)
 
     async def set(self, term: Term | int, key: str, value: Value, *, ttl: Duration | None = None) -> None:
-        """Set a key, unless a newer holder has written to it. Waits for one round trip.
+        """Set a key, unless a newer holder has written to it.
 
         A cancelled call may or may not have written.
 
@@ -61,16 +53,16 @@ class RedisGuard:
             term: the term, or a token that you have received.
             key: what is written to.
             value: the value.
-            ttl: the lifetime of the value, seconds or timedelta; default: for ever.
+            ttl: the lifetime of the value, seconds or timedelta; default: forever.
 
         Raises:
             StaleToken: a newer holder has written to this key.
         """
-        life: list[Value] = [] if ttl is None else ["PX", round(seconds("ttl", ttl, least=0.001) * 1000)]
+        life: list[Value] = [] if ttl is None else ["PX", round(checks.seconds("ttl", ttl, least=0.001) * 1000)]
         await self.run(term, _SET, [key], [value, *life])
 
     async def run(self, term: Term | int, script: str, keys: Sequence[str], args: Sequence[Value] = ()) -> object:
-        """Run a Lua script, unless a newer holder has written. Waits for one round trip.
+        """Run a Lua script, unless a newer holder has written.
 
         The script gets `keys` as `KEYS`, and `args` as `ARGV`. In a cluster all keys have to be in one hash slot. A
         cancelled call may or may not have run it. A client that repeats commands by itself may run it twice.
@@ -87,24 +79,20 @@ class RedisGuard:
         Raises:
             StaleToken: a newer holder has written to the first key; the script was not run.
         """
-        if not keys:
-            raise ConfigurationError(
-                "keys=[]; expected at least one key, for which the token is compared", reason="keys"
-            )
-        token, resource = check_token(term), check_resource(keys[0])
-        text = _template().replace("--BODY--", script)
-        given = _token_key(self._prefix, resource), *keys, token, self._retention, *args
-        reply = cast("object", await self._redis.eval(text, 1 + len(keys), *given))  # type: ignore[misc,unused-ignore]
-        if not isinstance(reply, list) or len(reply) < 2:
-            raise StoreRejected("the server gave an answer that aioelect doesn't know", reason="unknown answer")
-        refuse_stale(resource, token, int(reply[1]))
-        result: object = reply[2] if len(reply) > 2 else None
+        if not keys or isinstance(keys, str):
+            raise checks.refuse("keys", keys, "a list of at least one key")
+        token, resource = token_of(term), resource_of(term, keys[0])
+        guarded = _template().replace("--BODY--", script)
+        arguments = _token_key(self._prefix, resource), *keys, token, self._retention, *args
+        newest, *results = await self._redis.eval(guarded, 1 + len(keys), *arguments)  # type: ignore[misc,unused-ignore]
+        refuse_stale(resource, token, int(newest))
+        result: object = results[0] if results else None
         if isinstance(result, Exception):  # redis-py raises an error reply, but returns one that lies in a list
             raise result
         return result
 
     async def admit(self, resource: str, token: int) -> None:
-        """Accept a token and remember it, without a write; see `Gate`. The resource is a key. Waits for one round trip.
+        """Accept a token and remember it, without a write; see `Gate`. The resource is a key.
 
         Raises:
             StaleToken: a newer token was accepted before.

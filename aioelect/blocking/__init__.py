@@ -1,0 +1,14 @@
+"""Locks and elections for code without an event loop, such as Celery tasks and Django views.
+
+They run the async classes in one background thread, which starts at the first use. A forked child starts its own, and
+holds none of its parent's locks.
+
+A thread can't be cancelled, so your code keeps running if its lock is lost. Call `term.check()` before each step that
+matters, and fence your writes. Of a `Term`, you can use the properties, `remaining()` and `check()`.
+"""
+
+from aioelect.blocking._elector import Elector
+from aioelect.blocking._lock import FencedLock, Semaphore
+from aioelect.fencing._blocking import PostgresGuard
+
+__all__ = ["Elector", "FencedLock", "PostgresGuard", "Semaphore"]

@@ -1,0 +1,71 @@
+"""From a URL or a blocking Redis client to an async client of the same server."""
+
+import functools
+import inspect
+
+import redis
+import redis.asyncio
+import redis.asyncio.sentinel
+import redis.sentinel
+
+from aioelect._arguments import StoreLike
+from aioelect.errors import ConfigurationError
+
+BlockingStoreLike = str | redis.Redis | StoreLike
+
+_CONNECTIONS: dict[type, type[redis.asyncio.connection.AbstractConnection]] = {
+    redis.Connection: redis.asyncio.Connection,
+    redis.SSLConnection: redis.asyncio.SSLConnection,
+    redis.UnixDomainSocketConnection: redis.asyncio.UnixDomainSocketConnection,
+    redis.sentinel.SentinelManagedConnection: redis.asyncio.sentinel.SentinelManagedConnection,
+    redis.sentinel.SentinelManagedSSLConnection: redis.asyncio.sentinel.SentinelManagedSSLConnection,
+}
+_SYNC_ONLY = ("retry", "parser_class", "event_dispatcher", "maint", "oss_cluster_maint", "connection_pool")
+
+
+def async_store(store: BlockingStoreLike | redis.RedisCluster) -> StoreLike:
+    """Return what the async classes take as their `store`."""
+    if isinstance(store, str):
+        return _from_url(store)
+    if isinstance(store, redis.Redis):
+        return _from_pool(store.connection_pool)
+    if isinstance(store, redis.RedisCluster):
+        raise _unsupported("Redis Cluster")
+    return store
+
+
+# Cached, so that locks that are made for each request share their connections.
+@functools.lru_cache
+def _from_url(url: str) -> redis.asyncio.Redis:
+    try:
+        return redis.asyncio.Redis.from_url(url)
+    except ValueError:  # its text may contain a part of the password
+        message = "store is not a valid Redis URL: pass one like redis://localhost, or a store from aioelect.stores"
+        raise ConfigurationError(message, reason="store") from None
+
+
+@functools.lru_cache
+def _from_pool(pool: redis.ConnectionPool) -> redis.asyncio.Redis:
+    connection = _CONNECTIONS.get(pool.connection_class)
+    if connection is None:
+        raise _unsupported(pool.connection_class.__name__)
+    if pool.connection_kwargs.get("redis_connect_func"):
+        raise _unsupported("redis_connect_func")
+    accepted = {name for cls in connection.__mro__ for name in inspect.signature(cls).parameters}
+    options = {
+        name: value
+        for name, value in pool.connection_kwargs.items()
+        if name in accepted and not name.startswith(_SYNC_ONLY)
+    }
+    if not isinstance(pool, redis.sentinel.SentinelConnectionPool):
+        return redis.asyncio.Redis(connection_pool=redis.asyncio.ConnectionPool(connection_class=connection, **options))
+    theirs = pool.sentinel_manager
+    ours = redis.asyncio.Sentinel([], theirs.min_other_sentinels)  # type: ignore[no-untyped-call,unused-ignore]
+    ours.sentinels = [_from_pool(client.connection_pool) for client in theirs.sentinels]
+    master: redis.asyncio.Redis = ours.master_for(pool.service_name, connection_class=connection, **options)
+    return master
+
+
+def _unsupported(what: str) -> ConfigurationError:
+    message = f"a blocking client with {what} is not supported: pass the same client from redis.asyncio"
+    return ConfigurationError(message, reason="store")

@@ -1,0 +1,116 @@
+"""An elector for threads."""
+
+import atexit
+import os
+from collections.abc import Iterable, Mapping
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from aioelect import _elector
+from aioelect._core.checks import Duration
+from aioelect._core.log import logger
+from aioelect._core.settings import TokenSource
+from aioelect._term import Term
+from aioelect.blocking._clients import BlockingStoreLike, async_store
+from aioelect.blocking._loop import background_loop
+from aioelect.events import Listener
+
+
+class Elector:
+    """Says whether this process leads. It campaigns during a `with` block, or from `start()` to `stop()`.
+
+    Args:
+        store: as for `blocking.FencedLock`.
+        name, ttl, metadata, identity, prefix, tokens, listeners: as for `aioelect.Elector`.
+
+    Raises:
+        ConfigurationError: an argument is refused.
+
+    Examples:
+        >>> import time
+        >>> from aioelect import blocking
+        >>> def main() -> None:
+        ...     with blocking.Elector("redis://localhost", "scheduler") as elector:
+        ...         while True:
+        ...             if term := elector.term:
+        ...                 print("leading with token", term.token)
+        ...             time.sleep(5)
+    """
+
+    def __init__(
+        self,
+        store: BlockingStoreLike,
+        name: str,
+        *,
+        ttl: Duration = 15.0,
+        metadata: Mapping[str, str] | None = None,
+        identity: str | None = None,
+        prefix: str | None = None,
+        tokens: TokenSource | None = None,
+        listeners: Iterable[Listener] | None = None,
+    ) -> None:
+        self._name = name
+        self._make = partial(
+            _elector.Elector,
+            async_store(store),
+            name,
+            ttl=ttl,
+            metadata=metadata,
+            identity=identity,
+            prefix=prefix,
+            tokens=tokens,
+            listeners=listeners,
+        )
+        self._elector = self._make()
+        self._started_in: int | None = None  # a process id
+
+    @property
+    def is_leader(self) -> bool:
+        """True while this process has a valid term. It reads only the local clock."""
+        return self.term is not None
+
+    @property
+    def term(self) -> Term | None:
+        """The present term, or None while this process doesn't lead."""
+        self._notice_fork()
+        return self._elector.term
+
+    def start(self) -> None:
+        """Campaign until `stop()` or the end of the process. This doesn't wait to be elected.
+
+        Raises:
+            ConfigurationError: the elector is already running.
+        """
+        self.__enter__()
+        atexit.register(self.stop)
+
+    def stop(self) -> None:
+        """Stop campaigning, and resign. It waits up to 2 s for the store, and is safe to repeat."""
+        atexit.unregister(self.stop)
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        self._notice_fork()
+        background_loop().submit(self._elector.__aenter__()).result()
+        self._started_in = os.getpid()
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._started_in == os.getpid():
+            self._started_in = None
+            loop = background_loop()
+            stopped = loop.submit(self._elector.__aexit__(exc_type, exc, traceback))
+            if loop.can_wait():
+                stopped.result()
+
+    def _notice_fork(self) -> None:
+        if self._started_in not in (None, os.getpid()):
+            self._elector, self._started_in = self._make(), None
+            logger.warning(
+                "%s: the elector was started before a fork, so the parent process campaigns instead of this one: call "
+                "start() only after the fork, such as in gunicorn's post_worker_init hook",
+                self._name,
+            )

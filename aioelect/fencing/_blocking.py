@@ -1,0 +1,72 @@
+"""Fencing for SQLAlchemy's sync sessions. `aioelect.blocking` exports it."""
+
+# ruff: noqa: PLC0415 - SQLAlchemy is optional
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import timedelta
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from aioelect._core.checks import Duration
+from aioelect._term import Term
+from aioelect.errors import ConfigurationError
+from aioelect.fencing import _sql
+from aioelect.fencing._fence import TIMEOUT, Fence
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session, sessionmaker
+
+S = TypeVar("S", bound="Session")
+
+
+class PostgresGuard(Generic[S]):
+    """`aioelect.fencing.PostgresGuard` for threads.
+
+    Args:
+        target: SQLAlchemy's `sessionmaker` (recommended) or `Session`, which may be on SQLite in tests.
+        table: the fence table.
+
+    Raises:
+        ConfigurationError: an argument is refused.
+
+    Examples:
+        >>> def save(sessions, term: Term, payment: object) -> None:
+        ...     with PostgresGuard(sessions).transaction(term) as session:
+        ...         session.add(payment)
+    """
+
+    def __init__(self, target: "sessionmaker[S] | S", *, table: str = "aioelect_fence") -> None:
+        from sqlalchemy.orm import Session, sessionmaker
+
+        from aioelect.fencing._drivers import sqlalchemy_sync
+
+        if not issubclass(type(target), sessionmaker | Session):
+            message = f"target is a {type(target).__name__}: pass SQLAlchemy's sessionmaker or Session"
+            raise ConfigurationError(message, reason="target")
+        self._driver = sqlalchemy_sync
+        self._session = lambda: target() if isinstance(target, sessionmaker) else nullcontext(target)
+        self._table = _sql.identifier("table", table)
+
+    @contextmanager
+    def transaction(self, term: Term | int, *, resource: str | None = None, timeout: Duration = TIMEOUT) -> Iterator[S]:
+        """Give a session in a transaction, unless a newer holder has written. See the async guard for the details."""
+        fence, driver = Fence(self._table, term, resource, timeout), self._driver
+        with fence.explaining_errors(), self._begin() as session:
+            (newest,) = driver.fetch(session, *fence.statement(driver.dialect(session.get_bind())))
+            fence.admit(newest)
+            driver.prepare(session)
+            yield session
+            fence.check()
+
+    def prune(self, older_than: Duration = timedelta(days=7)) -> int:
+        """Delete old rows of the fence table as the async guard does, and commit. Return how many."""
+        with self._begin() as session:
+            statement = _sql.prune_fence(self._driver.dialect(session.get_bind()), self._table, older_than)
+            return len(self._driver.fetch(session, *statement))
+
+    @contextmanager
+    def _begin(self) -> Iterator[S]:
+        with self._session() as session:
+            self._driver.end_reading(session)
+            with session.begin():
+                yield session

@@ -1,0 +1,49 @@
+"""SQLAlchemy's asyncio classes, which wrap the sync ones."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, nullcontext
+
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+
+from aioelect.fencing._drivers import sqlalchemy_sync as sync
+from aioelect.fencing._drivers.base import Connect, Link
+
+
+def connector(target: object) -> Connect | None:
+    if isinstance(target, async_sessionmaker):
+        return lambda: _borrow(target())
+    if isinstance(target, AsyncEngine):
+        return lambda: _borrow(target.connect())
+    if isinstance(target, AsyncSession | AsyncConnection):
+        return lambda: nullcontext(_Link(target))
+    return None
+
+
+@asynccontextmanager
+async def _borrow(handle: AsyncSession | AsyncConnection) -> AsyncIterator[Link]:
+    async with handle:
+        yield _Link(handle)
+        await handle.commit()
+
+
+class _Link(Link):
+    def __init__(self, handle: AsyncSession | AsyncConnection) -> None:
+        self.handle = self._handle = handle
+
+    def dialect(self) -> str:
+        handle = self._handle
+        return sync.dialect(handle.get_bind() if isinstance(handle, AsyncSession) else handle.sync_engine)
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[None]:
+        await self._handle.run_sync(sync.end_reading)
+        async with self._handle.begin():
+            yield
+
+    async def fetch(self, sql: str, parameters: Sequence[object]) -> list[int]:
+        return await self._handle.run_sync(sync.fetch, sql, parameters)
+
+    async def prepare(self) -> None:
+        await self._handle.run_sync(sync.prepare)
+        if isinstance(self._handle, AsyncSession):  # which can't load an expired attribute when it is read
+            await self._handle.run_sync(sync.load_expired)

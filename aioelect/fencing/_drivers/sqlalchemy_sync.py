@@ -1,0 +1,67 @@
+"""The steps of a guarded transaction in SQLAlchemy, for both the async and the blocking guard."""
+
+from collections.abc import Sequence
+
+from sqlalchemy import Connection, Engine, text
+from sqlalchemy.orm import Session, SessionTransactionOrigin
+
+from aioelect.errors import ConfigurationError
+from aioelect.fencing._drivers.base import already_in_transaction
+from aioelect.fencing._sql import named
+
+
+def dialect(bind: Engine | Connection) -> str:
+    """Return "postgresql" or "sqlite"."""
+    name = bind.dialect.name
+    if name not in ("postgresql", "sqlite"):
+        raise ConfigurationError(f"the guard works on PostgreSQL and SQLite, but not on {name}", reason="target")
+    return name
+
+
+def fetch(handle: Session | Connection, sql: str, parameters: Sequence[object]) -> list[int]:
+    """Run a statement, and return its only column."""
+    statement, values = named(sql, parameters)
+    return list(handle.scalars(text(statement), values))
+
+
+def end_reading(handle: Session | Connection) -> None:
+    """End a transaction that a session has begun by itself in order to read. Refuse any other."""
+    if handle.in_transaction():
+        if not (isinstance(handle, Session) and _has_only_read(handle)):
+            raise already_in_transaction()
+        handle.commit()
+
+
+def prepare(handle: Session | Connection) -> None:
+    """Once the fence is locked: make sure that it stays locked, and forget what was read before."""
+    if not _really_in_transaction(handle.connection() if isinstance(handle, Session) else handle):
+        message = "with AUTOCOMMIT nothing would be guarded: give the guard an engine with another isolation level"
+        raise ConfigurationError(message, reason="autocommit")
+    if isinstance(handle, Session):
+        handle.expire_all()
+
+
+def load_expired(session: Session) -> None:
+    """Load the session's objects again. Those whose rows are gone leave the session."""
+    for (cls, key, shard), _ in session.identity_map.items():
+        session.get(cls, key, identity_token=shard)
+
+
+def _has_only_read(session: Session) -> bool:
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    if transaction and transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
+        return False
+    if session.new or session.dirty or session.deleted:
+        return False
+    connection = session.connection()
+    if dialect(connection) == "sqlite":  # sqlite3 sends BEGIN only before the first write
+        return not _really_in_transaction(connection)
+    return connection.scalar(text("SELECT txid_current_if_assigned()")) is None
+
+
+def _really_in_transaction(connection: Connection) -> bool:
+    """Ask the driver, since SQLAlchemy reports a transaction even with AUTOCOMMIT."""
+    raw = connection.connection
+    if dialect(connection) == "sqlite":
+        return bool(raw.driver_connection and raw.driver_connection.in_transaction)
+    return not raw.autocommit
