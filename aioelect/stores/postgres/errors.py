@@ -1,0 +1,55 @@
+"""From asyncpg's exceptions to ours. The server can't quote an owner value, since it never gets one."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import asyncpg
+
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+
+# By the beginning of the SQLSTATE.
+_UNAVAILABLE = {
+    "08": "connection",
+    "25006": "readonly",
+    "40": "busy",  # serialization failure, deadlock
+    "53": "full",  # disk, memory, connections
+    "55P03": "timeout",  # somebody has locked the row or table
+    "57014": "timeout",
+    "57": "connection",  # shutting down or starting
+    "58": "other",  # I/O error
+}
+_REJECTED = {
+    "28": ("auth", "correct the user and password in the DSN, or pg_hba.conf"),
+    "3D000": ("config", "correct the DSN, or create the database"),
+    "42501": ("permission", "run `store.ddl` as an administrator, and grant what docs/stores/postgres.md lists"),
+}
+
+
+@contextmanager
+def translated() -> Iterator[None]:
+    """Raise store errors in place of the driver's. They are not chained, since some quote the DSN."""
+    try:
+        yield
+    except asyncpg.PostgresError as error:
+        raise _from_server(error.sqlstate or "", str(error)) from None
+    except TimeoutError:
+        raise StoreUnavailable("PostgreSQL didn't answer in time", reason="timeout") from None
+    except OSError as error:
+        raise StoreUnavailable(f"no connection to PostgreSQL: {error}", reason="connection") from None
+    except asyncpg.TargetServerAttributeNotMatched:
+        raise StoreUnavailable("PostgreSQL is read-only: a standby, or a failover", reason="readonly") from None
+    except (ValueError, TypeError) as error:
+        message = f"asyncpg raised {type(error).__name__}: check the DSN and the options, and URL-encode the password"
+        raise StoreRejected(message, reason="config") from None
+    except (asyncpg.InterfaceError, asyncpg.InternalClientError):
+        raise StoreUnavailable("the connection to PostgreSQL was closed", reason="connection") from None
+
+
+def _from_server(state: str, text: str) -> StoreError:
+    for start, reason in _UNAVAILABLE.items():
+        if state.startswith(start):
+            return StoreUnavailable(f"PostgreSQL is unavailable ({state} {text})", reason=reason)
+    for start, (reason, advice) in _REJECTED.items():
+        if state.startswith(start):
+            return StoreRejected(f"PostgreSQL refused ({state} {text}): {advice}", reason=reason)
+    return StoreRejected(f"PostgreSQL refused ({state} {text})")
