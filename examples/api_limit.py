@@ -1,11 +1,11 @@
-"""Six copies of a service call an API that allows 3 calls at a time.
+"""Six instances of a service call an API that allows 3 calls at a time.
 
     python examples/api_limit.py
 
-This starts a small server that counts the calls at the same time, and six copies that call it under a `Semaphore`.
-After every 50 calls, one copy is killed and another one started. The server never has more than 3 calls at a time.
+A small server counts concurrent calls, and six instances call it under a `Semaphore`. After every 50 calls, one
+instance is killed and replaced. The server never sees more than 3 calls at a time.
 
-Environment variables: REDIS_URL, and KILLS (default: 10), the number of copies to kill.
+Environment variables: REDIS_URL; TTL (default 3 s); KILLS (10), the number of instances to kill.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from redis.asyncio import Redis
 from aioelect import Semaphore
 
 PERMITS = 3
+TTL = float(os.environ.get("TTL", "3"))
 
 
 class Api:
@@ -44,8 +45,9 @@ class Api:
 
 
 async def call_for_ever(port: int) -> None:
-    """Run one copy of the service."""
-    limit = Semaphore(Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost")), "api", permits=PERMITS, ttl=1)
+    """Run one instance of the service."""
+    redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
+    limit = Semaphore(redis, "api", permits=PERMITS, ttl=TTL)
     while True:
         async with limit:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -55,24 +57,24 @@ async def call_for_ever(port: int) -> None:
 
 
 async def main() -> None:
-    """Start the server and the copies, and kill a copy after every 50 calls."""
+    """Start the server and the instances, and kill an instance after every 50 calls."""
     api = Api()
     server = await asyncio.start_server(api.answer, "127.0.0.1", 0)
     port = str(server.sockets[0].getsockname()[1])
-    copies = [await asyncio.create_subprocess_exec(sys.executable, __file__, port) for _ in range(6)]
+    instances = [await asyncio.create_subprocess_exec(sys.executable, __file__, port) for _ in range(6)]
     try:
         for _ in range(int(os.environ.get("KILLS", "10"))):
             await api.fifty_more.wait()
             api.fifty_more.clear()
-            victim = copies.pop(0)
+            victim = instances.pop(0)
             victim.kill()
             await victim.wait()
-            copies.append(await asyncio.create_subprocess_exec(sys.executable, __file__, port))
-            print(f"killed a copy; {api.calls} calls so far, at most {api.most} at a time", flush=True)
+            instances.append(await asyncio.create_subprocess_exec(sys.executable, __file__, port))
+            print(f"killed an instance; {api.calls} calls so far, at most {api.most} at a time", flush=True)
     finally:
-        for copy in copies:
-            copy.kill()
-            await copy.wait()
+        for instance in instances:
+            instance.kill()
+            await instance.wait()
         server.close()
 
 

@@ -26,7 +26,7 @@ from pathlib import Path
 from aiohttp import web
 from redis.asyncio import Redis
 
-from aioelect import AioelectError, Elector, Term, aclose, observe, step_down
+from aioelect import AioelectError, Elector, Term
 
 NAME = "example-live"
 TTL = float(os.environ.get("TTL", "3"))
@@ -38,11 +38,8 @@ def connect() -> Redis:
     return Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
 
 
-# -- a copy of the service: a process that competes to lead, and reports its state ten times a second ------------------
-
-
-async def copy(identity: str) -> None:
-    """Compete to lead until SIGTERM, or until the process that started this one has ended."""
+async def campaign(identity: str) -> None:
+    """Campaign until SIGTERM, or until the process that started this one has ended."""
     redis, stop, done = connect(), asyncio.Event(), 0
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
@@ -63,43 +60,39 @@ async def copy(identity: str) -> None:
                     "left": term.remaining() if term else 0.0,
                     "done": done,
                 }
-                with suppress(BrokenPipeError):  # the box may have been killed
+                with suppress(BrokenPipeError):  # the web server may have been killed
                     os.write(1, json.dumps(report).encode() + b"\n")
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stop.wait(), 0.1)
     finally:
-        await aclose(redis)
         await redis.aclose()
 
 
-# -- the box: starts the copies, follows who leads, and serves the page ------------------------------------------------
+class Instance:
+    """One of the three instances, as the web server sees it."""
 
-
-class Copy:
-    """One of the three copies, as the box sees it."""
-
-    def __init__(self, identity: str, tell: Callable[[str], None]) -> None:
+    def __init__(self, identity: str, note: Callable[[str], None]) -> None:
         self.identity = identity
         self.process: Process | None = None
         self.again = asyncio.Event()
-        self._tell = tell
+        self._note = note
         self._report: dict[str, object] = {}
-        self._claim_ends = self._back_at = 0.0
+        self._deadline = self._back_at = 0.0
 
-    async def keep(self) -> None:
+    async def keep_running(self) -> None:
         """Start the process, and restart it some time after it has ended. If this is cancelled, stop the process."""
         while True:
             self.again.clear()
             self.process = process = await asyncio.create_subprocess_exec(
-                *(sys.executable, __file__, "--copy", self.identity),
+                *(sys.executable, __file__, "--instance", self.identity),
                 stdin=PIPE,
                 stdout=PIPE,
-                start_new_session=True,  # so that Ctrl-C only reaches the box, which then stops its copies
+                start_new_session=True,  # so that Ctrl-C only reaches the web server, which then stops its instances
             )
             try:
                 assert process.stdout is not None
                 async for line in process.stdout:
-                    self._hear(json.loads(line))
+                    self._on_report(json.loads(line))
                 code = await process.wait()
             except asyncio.CancelledError:
                 with suppress(ProcessLookupError):
@@ -107,65 +100,65 @@ class Copy:
                 await process.communicate()
                 raise
             self.process, self._back_at, self._report = None, time.monotonic() + RESTART, {}
-            self._tell(f"{self.identity} was killed" if code == -signal.SIGKILL else f"{self.identity} ended: {code}")
+            self._note(f"{self.identity} was killed" if code == -signal.SIGKILL else f"{self.identity} ended: {code}")
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.again.wait(), RESTART)
-            self._tell(f"{self.identity} is started again")
+            self._note(f"{self.identity} is started again")
 
-    def _hear(self, report: dict[str, object]) -> None:
-        self._claim_ends = time.monotonic() + float(str(report["left"]))
+    def _on_report(self, report: dict[str, object]) -> None:
+        self._deadline = time.monotonic() + float(str(report["left"]))
         self._report = report
 
-    def shown(self) -> dict[str, object]:
-        """Return what the page shows for this copy."""
+    def state(self) -> dict[str, object]:
+        """Return what the page shows for this instance."""
         now = time.monotonic()
         leads = bool(self._report.get("leads"))
-        state = "dead" if self.process is None else "leads" if leads else "stands" if self._report else "starts"
+        state = "dead" if self.process is None else "leads" if leads else "campaigns" if self._report else "starts"
         return {
             "identity": self.identity,
             "state": state,
             "pid": self.process.pid if self.process else None,
             "token": self._report.get("token"),
             "done": self._report.get("done", 0),
-            "left": max(0.0, self._claim_ends - now),  # a dead leader's lock stays in Redis for this long
+            "left": max(0.0, self._deadline - now),
             "back": max(0.0, self._back_at - now) if state == "dead" else None,
         }
 
 
-class Box:
-    """The three copies, and who leads."""
+class Service:
+    """The three instances, and who leads."""
 
     def __init__(self) -> None:
-        self.copies = {identity: Copy(identity, self.tell) for identity in ("alpha", "beta", "gamma")}
+        self.instances = {identity: Instance(identity, self.note) for identity in ("alpha", "beta", "gamma")}
         self.log: deque[str] = deque(maxlen=8)
         self.leader: str | None = None
         self.closing = False
         self.changed = asyncio.Event()
 
-    def tell(self, what: str) -> None:
+    def note(self, what: str) -> None:
         """Add a line to the log, and update the page."""
         self.log.appendleft(f"{time.strftime('%H:%M:%S')}  {what}")
         print(what, flush=True)
-        self.look()
+        self.notify()
 
-    def look(self) -> None:
+    def notify(self) -> None:
         """Wake all open pages."""
         self.changed.set()
         self.changed = asyncio.Event()
 
     async def follow(self, redis: Redis) -> None:
-        """Follow who leads, without competing."""
-        async for leader in observe(redis, NAME):
+        """Follow who leads, without campaigning."""
+        async for leader in Elector(redis, NAME).observe():
             self.leader = leader.identity if leader else None
-            self.tell(f"{leader.identity} leads with token {leader.token}" if leader else "nobody leads")
+            self.note(f"{leader.identity} leads with token {leader.token}" if leader else "nobody leads")
 
-    def shown(self) -> dict[str, object]:
+    def state(self) -> dict[str, object]:
         """Return everything that the page shows."""
-        copies = [one.shown() for one in self.copies.values()]
-        return {"ttl": TTL, "leader": self.leader, "copies": copies, "log": list(self.log)}
+        instances = [one.state() for one in self.instances.values()]
+        return {"ttl": TTL, "leader": self.leader, "instances": instances, "log": list(self.log)}
 
 
-BOX = web.AppKey("box", Box)
+SERVICE = web.AppKey("service", Service)
 REDIS = web.AppKey("redis", Redis)
 PAGE = Path(__file__).with_suffix(".html")
 
@@ -177,32 +170,32 @@ async def page(_: web.Request) -> web.FileResponse:
 
 async def events(request: web.Request) -> web.StreamResponse:
     """Send events to the page: the current state at once, then after each change, and at least every 250 ms."""
-    box = request.app[BOX]
+    service = request.app[SERVICE]
     stream = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
     await stream.prepare(request)
     with suppress(ConnectionResetError):  # the page was closed
-        while not box.closing:
-            changed = box.changed
-            await stream.write(f"data: {json.dumps(box.shown())}\n\n".encode())
+        while not service.closing:
+            changed = service.changed
+            await stream.write(f"data: {json.dumps(service.state())}\n\n".encode())
             with suppress(TimeoutError):
                 await asyncio.wait_for(changed.wait(), 0.25)  # so that the remaining time counts down
     return stream
 
 
 async def act(request: web.Request) -> web.Response:
-    """Handle a button: kill a copy, restart it, or ask the leader to step down."""
-    box, what = request.app[BOX], request.match_info["what"]
-    one = box.copies.get(request.match_info["identity"])
+    """Handle a button: kill an instance, restart it, or ask the leader to step down."""
+    service, what = request.app[SERVICE], request.match_info["what"]
+    one = service.instances.get(request.match_info["identity"])
     if one is None:
-        raise web.HTTPNotFound(text="there is no such copy")
+        raise web.HTTPNotFound(text="there is no such instance")
     if what == "kill" and one.process is not None:
         one.process.kill()
     elif what == "restart" and one.process is None:
         one.again.set()
-    elif what == "step-down" and box.leader == one.identity:
-        box.tell(f"{one.identity} is asked to step down")
+    elif what == "step-down" and service.leader == one.identity:
+        service.note(f"{one.identity} is asked to step down")
         try:
-            await step_down(request.app[REDIS], NAME)
+            await Elector(request.app[REDIS], NAME).request_step_down()
         except AioelectError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from error
     else:
@@ -210,11 +203,11 @@ async def act(request: web.Request) -> web.Response:
     return web.Response(status=204)
 
 
-async def run_box(app: web.Application) -> AsyncIterator[None]:
-    """Run the copies and follow who leads, while the app runs."""
+async def run_service(app: web.Application) -> AsyncIterator[None]:
+    """Run the instances and follow who leads, while the app runs."""
     redis = app[REDIS] = connect()
-    box = app[BOX] = Box()
-    jobs: list[Awaitable[None]] = [box.follow(redis), *(one.keep() for one in box.copies.values())]
+    service = app[SERVICE] = Service()
+    jobs: list[Awaitable[None]] = [service.follow(redis), *(one.keep_running() for one in service.instances.values())]
     tasks = [asyncio.ensure_future(job) for job in jobs]
     try:
         yield
@@ -222,28 +215,27 @@ async def run_box(app: web.Application) -> AsyncIterator[None]:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await aclose(redis)
         await redis.aclose()
 
 
 async def close_streams(app: web.Application) -> None:
     """End the event streams. Otherwise the server would wait for them."""
-    app[BOX].closing = True
-    app[BOX].look()
+    app[SERVICE].closing = True
+    app[SERVICE].notify()
 
 
 def application() -> web.Application:
     """Return the app with the page and its buttons."""
     app = web.Application()
-    app.cleanup_ctx.append(run_box)
+    app.cleanup_ctx.append(run_service)
     app.on_shutdown.append(close_streams)
     app.add_routes([web.get("/", page), web.get("/events", events), web.post("/{identity}/{what}", act)])
     return app
 
 
 if __name__ == "__main__":
-    if "--copy" in sys.argv:
-        asyncio.run(copy(sys.argv[-1]))
+    if "--instance" in sys.argv:
+        asyncio.run(campaign(sys.argv[-1]))
     else:
         port = int(sys.argv[1]) if len(sys.argv) > 1 else 8080
         print(f"http://localhost:{port}", flush=True)

@@ -1,12 +1,12 @@
-"""Process orders from four Redis Streams. All running copies share the streams, and each stream is processed in order.
+"""Process orders from four Redis Streams. The instances share the streams, and process each in order.
 
-Start a few copies in separate terminals. Then add 1000 orders from another terminal:
+Start a few instances in separate terminals. Then add 1000 orders from another terminal:
 
     python examples/partitions.py redis://localhost
     python examples/partitions.py redis://localhost 1000
 
-Stop copies as you like, also with `kill -9`. Each result is saved together with the position in the stream, in one
-guarded write. So no order is skipped or processed twice.
+Stop instances as you like, even with `kill -9`. Each result is saved together with the position in the stream, in one
+guarded write, so no order is skipped or processed twice.
 """
 
 import asyncio
@@ -16,10 +16,12 @@ from typing import Any
 
 from redis.asyncio import Redis
 
-from aioelect import Partition, Partitions, aclose
+from aioelect import Partition, Partitions
 from aioelect.fencing import RedisGuard
 
 COUNT = 4
+
+POSITION = "return redis.call('GET', KEYS[1])"
 
 # KEYS: the position in the stream, and the list of results. ARGV: the order's id and text.
 APPLY = """
@@ -34,16 +36,17 @@ def keys(number: int) -> list[str]:
 
 
 async def consume(redis: Redis, partition: Partition) -> None:
-    """Process one partition. When this copy has to stop, finish the orders that were already read."""
+    """Process one partition. When this instance has to stop, finish the orders that were already read."""
     print(f"partition {partition.number}: consumed here, with token {partition.term.token}", flush=True)
     stream, position, done = keys(partition.number)
     guard = RedisGuard(redis)
     try:
-        last = await redis.get(position) or "0"
-        while partition.term.may_begin:
+        # Reading through the guard shuts out the previous consumer, which could otherwise still move the position.
+        last: Any = await guard.run(partition.term, POSITION, [position]) or "0"
+        while not partition.term.stopping:
             found: Any = await redis.xread({stream: last}, count=10, block=1000)
             for identifier, order in found[0][1] if found else ():
-                # This raises StaleToken if another copy has the partition by now, and has written.
+                # This raises StaleToken if another instance has the partition by now, and has written.
                 await guard.run(partition.term, APPLY, [position, done], [identifier, order["text"]])
                 last = identifier
     finally:
@@ -67,12 +70,11 @@ async def main(url: str, orders: int | None) -> None:
             return
         partitions = Partitions(redis, "example-orders", count=COUNT, ttl=6)
         for signum in (signal.SIGTERM, signal.SIGINT):
-            # The consumers finish their current jobs. Then other copies take over at once.
+            # The consumers finish their current jobs. Then other instances take over at once.
             asyncio.get_running_loop().add_signal_handler(signum, partitions.stop)
         await partitions.run(lambda partition: consume(redis, partition))
         print("has left", flush=True)
     finally:
-        await aclose(redis)
         await redis.aclose()
 
 

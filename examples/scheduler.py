@@ -1,10 +1,10 @@
-"""A scheduler: one copy of three looks for due jobs every 5 s. It claims each job in the database, and then runs it.
+"""The leader looks for due jobs in a table every 5 s. It claims each job in the database, and then runs it.
 
     python examples/scheduler.py [jobs.db]
 
-Start it in three terminals, and stop the copy that runs the jobs. After Ctrl-C or SIGTERM it finishes the current job,
-and another copy takes over at once. After `kill -9`, another copy takes over within one ttl. It runs the interrupted
-job again, since that job was claimed with an older token.
+Start it in three terminals, and stop the leader. After Ctrl-C or SIGTERM it finishes its job, and another instance
+takes over at once. After `kill -9` that takes up to one ttl, and the new leader repeats the interrupted job, since it
+was claimed with an older token. For jobs on a fixed schedule, see nightly.py.
 
 Environment variables: REDIS_URL; TTL (default 15) and EVERY (5), in seconds.
 """
@@ -19,7 +19,7 @@ from contextlib import closing
 
 from redis.asyncio import Redis
 
-from aioelect import Elector, Term, aclose
+from aioelect import Elector, Term
 from aioelect.fencing import SqliteGuard
 
 EVERY = float(os.environ.get("EVERY", "5"))
@@ -37,7 +37,7 @@ UPDATE jobs SET claimed_by = :token WHERE id = (
 def claim(guard: SqliteGuard, term: Term) -> int | None:
     """Claim one due job, and return its id; None if there is none.
 
-    If this copy no longer leads, it gets LeaseLost or StaleToken instead of a job.
+    If this instance no longer leads, it gets LeaseLost or StaleToken instead of a job.
     """
     with guard.transaction(term) as db:
         row = db.execute(CLAIM, {"token": term.token, "now": time.time()}).fetchone()
@@ -48,7 +48,7 @@ def claim(guard: SqliteGuard, term: Term) -> int | None:
 
 
 def finish(guard: SqliteGuard, term: Term, job: int) -> None:
-    """Record that the job is done. This raises the same errors if this copy no longer leads."""
+    """Record that the job is done. This raises the same errors if this instance no longer leads."""
     with guard.transaction(term) as db:
         db.execute("UPDATE jobs SET done = ? WHERE id = ?", (time.time(), job))
         db.execute("INSERT INTO log VALUES (?, ?, 'done')", (job, term.token))
@@ -61,11 +61,11 @@ async def run(job: int) -> None:
 
 
 async def main(path: str) -> None:
-    """Compete to lead until the process is stopped."""
+    """Campaign until the process is stopped."""
     redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
     elector = Elector(redis, "example-scheduler", ttl=float(os.environ.get("TTL", "15")))
     for number in (signal.SIGTERM, signal.SIGINT):
-        # The current job is finished. Then the lock is released, and another copy leads at once.
+        # The current job is finished. Then the lock is released, and another instance leads at once.
         asyncio.get_running_loop().add_signal_handler(number, elector.stop)
 
     with closing(sqlite3.connect(path)) as db:
@@ -78,17 +78,16 @@ async def main(path: str) -> None:
         async def work(term: Term) -> None:
             print(f"leads with token {term.token}", flush=True)
             async for _ in term.every(EVERY):
-                while term.may_begin and (job := claim(guard, term)) is not None:
+                while not term.stopping and (job := claim(guard, term)) is not None:
                     print(f"runs job {job}", flush=True)
                     await run(job)
                     finish(guard, term, job)
 
-        print("competes to lead", flush=True)
+        print("campaigns", flush=True)
         try:
             await elector.run(work)
             print("has stepped down", flush=True)
         finally:
-            await aclose(redis)
             await redis.aclose()
 
 

@@ -6,6 +6,7 @@ import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -14,6 +15,7 @@ import pytest_asyncio
 from redis.asyncio import Redis
 
 from support import soak
+from support.commands import Shell
 from support.etcd import Etcd
 from support.faketime import WrongClock
 from support.kubernetes import ApiServer, Kubernetes
@@ -276,3 +278,10 @@ async def loop_errors() -> AsyncIterator[list[str]]:
 def _watch_loop(request: pytest.FixtureRequest) -> None:
     if pytest_asyncio.is_async_test(request.node):
         request.getfixturevalue("loop_errors")
+
+
+@pytest.fixture
+def shell(server: Server, tmp_path: Path) -> Iterator[Shell]:
+    """Starts the `aioelect` command and the examples in `tmp_path`, on `server`."""
+    with closing(Shell(tmp_path, server.url)) as shell:
+        yield shell

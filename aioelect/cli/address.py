@@ -1,180 +1,113 @@
-"""The server's URL (`--redis` or AIOELECT_REDIS), and a client for it. Passwords in the URL are never shown."""
+"""From a URL to a store."""
 
-from __future__ import annotations
-
-import asyncio
-import functools
-import json
-import os
-import re
-import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, cast
 from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 
-import click
-from click.core import ParameterSource
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.connection import parse_url
 from redis.asyncio.sentinel import Sentinel
-from redis.exceptions import RedisError
+from redis.exceptions import RedisClusterException, RedisError
 
-from aioelect import ConfigurationError, aclose
-from aioelect._stores.opening import open_store
-from aioelect._stores.redis.store import RedisStore
+from aioelect import ConfigurationError, aclose, stores
+from aioelect.cli.passwords import masked
 
-AnyRedis = Redis | RedisCluster
+DEFAULT_PREFIX = "aioelect"
 
-HIDDEN = "***"
-_HANDED = "_AIOELECT_ARGUMENTS"  # environment variable, see `private_arguments`
-_PASSWORD = re.compile(r"(://[^/@\s]*?:)(.+)(@)", re.DOTALL)
-_IN_QUERY = re.compile(r"([?&]\w*password=)[^&]*")
-_FORMS = (
-    "redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], rediss://..., unix:///PATH, "
-    "redis+sentinel://[[USER]:PASSWORD@]HOST[:PORT],.../SERVICE[/DB], redis+cluster://[[USER]:PASSWORD@]HOST[:PORT]"
-)
+_REDIS_SCHEMES = ("redis", "rediss", "unix", "redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
 _SENTINEL_PORT = 26379
 
 
-def nearest(context: click.Context, option: click.Parameter, value: str) -> str:
-    """Return the URL given after the command, else the one given before it, else the environment's or the default."""
-    before = context.find_root().params.get("url") if context.parent else None
-    here = context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
-    return value if here or before is None else before
-
-
-redis_option = click.option(
-    "--redis",
-    "url",
-    metavar="URL",
-    envvar="AIOELECT_REDIS",
-    default="redis://localhost:6379",
-    show_default=True,
-    callback=nearest,
-    help="The server's URL, also from AIOELECT_REDIS: redis://, rediss://, unix://, redis+sentinel:// or "
-    "redis+cluster://. A password in it is hidden from the list of processes.",
-)
-prefix_option = click.option("--prefix", default="aioelect", show_default=True, help="How the keys in Redis begin.")
-json_option = click.option(
-    "--json", "as_json", is_flag=True, help="Print JSON. Its fields are stable. New ones may be added."
-)
-
-
-def on_server(work: Callable[..., Coroutine[None, None, int | None]]) -> Callable[..., int | None]:
-    """Add the options `--redis`, `--prefix` and `--json` to a command, and pass it a client for the server."""
-
-    @redis_option
-    @prefix_option
-    @json_option
-    @functools.wraps(work)
-    def command(url: str, **options: object) -> int | None:
-        async def connect_and_work() -> int | None:
-            async with connected(url) as redis:
-                return await work(redis, **options)
-
-        return asyncio.run(connect_and_work())
-
-    return command
-
-
-def masked(url: str) -> str:
-    """Return `url` with its passwords replaced by `***`."""
-    return _IN_QUERY.sub(rf"\g<1>{HIDDEN}", _PASSWORD.sub(rf"\g<1>{HIDDEN}\3", url))
-
-
-def private_arguments() -> list[str]:
-    """Return the command-line arguments. If they hold a password, first restart the program with the password masked.
-
-    Every user of the machine can read a process's arguments, but only its owner can read its environment. So the real
-    arguments are passed on in an environment variable. It is removed at once, so that no child process inherits it. The
-    restart is an `execve`, which keeps the process id.
-    """
-    if handed := os.environ.pop(_HANDED, ""):
-        return cast("list[str]", json.loads(handed))
-    arguments = sys.argv[1:]
-    shown = [masked(word) for word in arguments]
-    if shown != arguments:
-        program = sys.orig_argv[1 : len(sys.orig_argv) - len(arguments)]
-        environment = {**os.environ, _HANDED: json.dumps(arguments)}
-        os.execve(sys.executable, [sys.executable, *program, *shown], environment)  # noqa: S606
-    return arguments
+@asynccontextmanager
+async def open_store(url: str, prefix: str = DEFAULT_PREFIX) -> AsyncIterator[stores.Store]:
+    """Yield the store at a URL, and close its connections afterwards."""
+    async with AsyncExitStack() as stack:
+        store: stores.Store
+        if url.partition("://")[0] in _REDIS_SCHEMES:
+            store = stores.RedisStore(await stack.enter_async_context(open_redis(url)), prefix=prefix)
+        else:
+            try:
+                store = _other_store(url, prefix)
+            except ImportError as error:
+                raise _refuse(url, error) from None
+        stack.push_async_callback(aclose, store)
+        yield store
 
 
 @asynccontextmanager
-async def connected(url: str) -> AsyncIterator[AnyRedis]:
-    """Open a client for the servers at `url`. On exit, close it, and the connections that aioelect opened for it."""
-    redis = _client(url)
+async def open_redis(url: str) -> AsyncIterator[Redis | RedisCluster]:
+    """Yield a client for the Redis at a URL, and close it afterwards."""
+    try:
+        _redis_client(masked(url))  # first, so that the error can't quote part of a password
+    except (ValueError, TypeError, RedisError, RedisClusterException) as error:
+        raise _refuse(url, error) from None
+    try:
+        redis = _redis_client(url)
+    except (ValueError, TypeError):
+        raise _refuse(url, "in a password, write / as %2F, # as %23, ? as %3F and @ as %40") from None
     try:
         yield redis
     finally:
-        await aclose(redis)
         await redis.aclose()
 
 
-def store_of(redis: AnyRedis, prefix: str) -> RedisStore:
-    """Return the store that aioelect uses for this client, for requests that the public API doesn't have."""
-    store = open_store(redis, prefix)
-    assert isinstance(store, RedisStore)
-    return store
+def _other_store(url: str, prefix: str) -> stores.Store:
+    scheme, _, place = url.partition("://")
+    match scheme:
+        case "postgres" | "postgresql":
+            return stores.PostgresStore(url, schema=prefix)
+        case "etcd" | "etcds":
+            return _etcd_store("https" if scheme == "etcds" else "http", place, prefix)
+        case "kubernetes" if prefix == DEFAULT_PREFIX:
+            return stores.KubernetesStore(namespace=place or None)
+        case "kubernetes":
+            raise _refuse(url, "Kubernetes has no --prefix")
+    raise _refuse(url, f"its scheme must be one of {', '.join(_REDIS_SCHEMES)}, postgresql, etcd, etcds, kubernetes")
 
 
-def _client(url: str) -> AnyRedis:
-    try:
-        return _client_for(url)
-    except (ValueError, RedisError):
-        shown, why = masked(url), "in a password write / as %2F, # as %23, ? as %3F and @ as %40"
-    try:
-        _client_for(shown)  # parse the masked URL, so that the error quotes no part of a password
-    except (ValueError, RedisError) as error:
-        why = str(error)
-    raise ConfigurationError(f"the URL {shown} is not understood: {why}")
+def _etcd_store(scheme: str, place: str, prefix: str) -> stores.Store:
+    login, _, hosts = place.rpartition("@")
+    user, _, password = map(unquote, login.partition(":"))
+    urls = [f"{scheme}://{host}" for host in hosts.split(",")]
+    return stores.EtcdStore(urls, user=user or None, password=password or None, prefix=prefix)
 
 
-def _client_for(url: str) -> AnyRedis:
+def _redis_client(url: str) -> Redis | RedisCluster:
     parts = urlsplit(url)
-    scheme, _, kind = parts.scheme.partition("+")
-    if scheme not in ("redis", "rediss", "unix") or kind not in ("", "sentinel", "cluster"):
-        raise ValueError(f"use one of {_FORMS}")
+    if parts.scheme not in _REDIS_SCHEMES:
+        raise ValueError("this command works only on Redis")
+    scheme, _, topology = parts.scheme.partition("+")
     path = "" if scheme == "unix" else parts.path.strip("/")
-    service, _, db = path.partition("/") if kind == "sentinel" else ("", "", path)
-    if db and kind == "cluster":
-        raise ValueError(f"a cluster has no databases, so leave /{db} out")
-    if db and not db.isdecimal():
-        raise ValueError(f"{db!r} is no number of a database")
-    plain = url.replace(f"{parts.scheme}://", f"{scheme}://", 1)
-    try:
-        if kind == "cluster":
-            return RedisCluster.from_url(plain)
-        client = _behind_sentinels(parts, scheme, service, db) if kind == "sentinel" else Redis.from_url(plain)
-        client.connection_pool.make_connection()  # type: ignore[no-untyped-call,unused-ignore]  # checks the settings
-    except TypeError:
-        raise ValueError(f"{parts.query!r} doesn't fit; settings for TLS need rediss://") from None
+    service, _, database = path.partition("/") if topology == "sentinel" else ("", "", path)
+    if database and not database.isdecimal():  # redis-py would silently use database 0
+        raise ValueError(f"{database!r} is not the number of a database")
+    if topology == "cluster":
+        return RedisCluster.from_url(url.replace("+cluster", "", 1))
+    client = _sentinel_client(parts, service, database) if topology == "sentinel" else Redis.from_url(url)
+    client.connection_pool.make_connection()  # type: ignore[no-untyped-call,unused-ignore]  # checks the options
     return client
 
 
-def _behind_sentinels(parts: SplitResult, scheme: str, service: str, db: str) -> Redis:
-    """Return a client for the master.
+def _sentinel_client(url: SplitResult, service: str, database: str) -> Redis:
+    """Return a client of the master. The sentinels get the options that begin with `ssl_` or `sentinel_`."""
+    login, at, hosts = url.netloc.rpartition("@")
+    places = [urlsplit(f"//{host}") for host in hosts.split(",")]
+    if not service or not all(place.hostname for place in places):
+        raise ValueError("expected redis+sentinel://HOST[:PORT],.../SERVICE[/DB]")
+    query = parse_qsl(url.query)
+    for_master = {key: value for key, value in query if not key.startswith("sentinel_")}
+    for_sentinels = {
+        key.removeprefix("sentinel_"): value for key, value in query if key.startswith(("ssl_", "sentinel_"))
+    }
 
-    Options that begin with `ssl_` are also for the sentinels. Those that begin with `sentinel_` are only for them.
-    """
-    if not service:
-        raise ValueError(f"the name of the service is missing; use one of {_FORMS}")
-    login, at, hosts = parts.netloc.rpartition("@")
-    query = dict(parse_qsl(parts.query))
-    ours = {name: value for name, value in query.items() if not name.startswith("sentinel_")}
-    theirs = {name: value for name, value in ours.items() if name.startswith("ssl_")}
-    theirs |= {name.removeprefix("sentinel_"): value for name, value in query.items() if name not in ours}
+    def parse(place: str, options: dict[str, str]) -> dict[str, Any]:
+        return {**parse_url(f"redis://{place}?{urlencode(options)}"), "ssl": url.scheme.startswith("rediss")}
 
-    def settings(place: str, options: dict[str, str]) -> dict[str, Any]:
-        return {**parse_url(f"redis://{place}?{urlencode(options)}"), "ssl": scheme == "rediss"}
-
-    sentinel = Sentinel([_address(host) for host in hosts.split(",")], sentinel_kwargs=settings("", theirs))  # type: ignore[no-untyped-call,unused-ignore]
-    return cast("Redis", sentinel.master_for(unquote(service), **settings(f"{login}{at}/{db}", ours)))
+    addresses = [(place.hostname, place.port or _SENTINEL_PORT) for place in places]
+    sentinel = Sentinel(addresses, sentinel_kwargs=parse("", for_sentinels))  # type: ignore[no-untyped-call,unused-ignore]
+    return cast("Redis", sentinel.master_for(unquote(service), **parse(f"{login}{at}/{database}", for_master)))
 
 
-def _address(text: str) -> tuple[str, int]:
-    host = urlsplit(f"//{text}")
-    if not host.hostname:
-        raise ValueError("a sentinel's host is missing")
-    return host.hostname, host.port or _SENTINEL_PORT
+def _refuse(url: str, why: object) -> ConfigurationError:
+    return ConfigurationError(f"can't use {masked(url)}: {why}", reason="store")

@@ -1,56 +1,43 @@
-"""The `aioelect` command group. Commands import slow modules when they run, so that `--help` stays fast."""
+"""The list of commands, and how their errors become exit codes."""
 
-from __future__ import annotations
-
-import json
-import signal
+import logging
 
 import click
 
-from aioelect.cli.address import json_option, nearest
-from aioelect.cli.bench import bench
-from aioelect.cli.doctor.command import doctor
-from aioelect.cli.exits import Group
-from aioelect.cli.release import release, stepping_down
-from aioelect.cli.run import elect, run
-from aioelect.cli.show import ls, show
-from aioelect.cli.watch import watch
+from aioelect import AioelectError, __version__
+from aioelect.cli.demo.story import demo
+from aioelect.cli.doctor import doctor
+from aioelect.cli.exits import Exit, exit_code
+from aioelect.cli.jobs import jobs
+from aioelect.cli.locks import ls, show, step_down, watch
+from aioelect.cli.output import warn
+from aioelect.cli.passwords import hide_arguments, masked
+from aioelect.cli.release import release
+from aioelect.cli.run.command import run
 
 
-@click.group(cls=Group, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="aioelect")
-@click.option("--redis", "url", metavar="URL", help="The server's URL. You can also give it after the command.")
-def cli(url: str | None) -> None:
-    """Locks and leader election for asyncio services on Redis."""
-
-
-for command in (run, elect, ls, show, watch, stepping_down, release, doctor, bench):
-    cli.add_command(command)
-
-
-@cli.command()
-@click.option(
-    "--redis", "url", metavar="URL", callback=nearest, help="Use this server (redis://...) instead of starting one."
+@click.group(
+    commands=[run, ls, show, watch, jobs, step_down, release, doctor, demo],
+    context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
 )
-@json_option
-def demo(url: str | None, as_json: bool) -> int:
-    """See an election, a deploy, a crash and a late write.
+@click.version_option(__version__)
+def cli() -> None:
+    """Locks, leader election and scheduled jobs."""
 
-    Real processes and real signals, in about 15 seconds. Starts a server of its own unless --redis is given. The exit
-    code is 0 only if each step went as it should.
-    """
-    if not hasattr(signal, "SIGSTOP"):
-        raise click.ClickException("The demo stops and continues processes by signals: it needs Linux or macOS.")
+
+def run_command_line() -> int:
+    """Run the chosen command, and return its exit code."""
+    logging.basicConfig(format="aioelect: %(message)s")
     try:
-        from rich.console import Console  # noqa: PLC0415
-
-        from aioelect.cli.demo.story import Story  # noqa: PLC0415
-
-        story = Story(Console(highlight=False, quiet=as_json))
-        story.tell(url)
-    except KeyboardInterrupt:
-        click.echo("\nInterrupted. The demo's processes and its folder are gone.")
-        raise
-    if as_json:
-        click.echo(json.dumps({"shown": not story.not_shown, "not_shown": story.not_shown, **story.facts}))
-    return 1 if story.not_shown else 0
+        return cli.main(hide_arguments(), prog_name="aioelect", standalone_mode=False) or 0
+    except click.UsageError as error:
+        click.echo(masked(error.format_message()), err=True)
+        return Exit.USAGE  # not click's 2, which many commands under `run` use themselves
+    except click.ClickException as error:
+        warn(error.message)
+        return Exit.FAILED
+    except click.Abort:
+        return Exit.INTERRUPTED
+    except AioelectError as error:
+        warn(error)
+        return exit_code(error)

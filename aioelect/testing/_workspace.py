@@ -1,16 +1,15 @@
-"""A folder and a process group that end with this process, however it ends: see `_janitor.py`."""
-
-from __future__ import annotations
+"""A temporary folder and a process group that end with this process, even if it is killed."""
 
 import os
 import subprocess
-import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-_JANITOR = Path(__file__).with_name("_janitor.py")
+# `read` returns when we write a line, or die. SIGHUP comes if a member of the group is stopped at that moment.
+_JANITOR = 'trap "" HUP INT TERM; read line; rm -rf -- "$1"; kill -s KILL 0'
 
 
 class Workspace(NamedTuple):
@@ -21,24 +20,12 @@ class Workspace(NamedTuple):
 
 
 @contextmanager
-def temporary_workspace(what: str) -> Iterator[Workspace]:
-    """Make a workspace for processes and files that must not outlive this process.
-
-    It is synchronous, so that a cancellation can't interrupt its beginning or its end.
-    """
-    owner = os.getpid()
-    janitor = subprocess.Popen(  # noqa: S603  # our own script
-        [sys.executable, "-I", "-S", str(_JANITOR), f"aioelect-{what}-"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        process_group=0,  # a new group, so that the terminal's Ctrl-C doesn't reach it or the children
-    )
+def temporary_workspace() -> Iterator[Workspace]:
+    """Make a workspace for the length of a block. The terminal's Ctrl-C doesn't reach its processes."""
+    pid, folder = os.getpid(), tempfile.mkdtemp(prefix="aioelect-")
+    janitor = subprocess.Popen(["/bin/sh", "-c", _JANITOR, "sh", folder], stdin=subprocess.PIPE, process_group=0)  # noqa: S603
     try:
-        path = next(iter(janitor.stdout or ()), b"").rstrip(b"\n")
-        if not path:
-            raise OSError("no temporary folder can be made")
-        yield Workspace(Path(os.fsdecode(path)), janitor.pid)
+        yield Workspace(Path(folder), janitor.pid)
     finally:
-        if os.getpid() == owner:  # a forked child must leave the servers to its parent
-            # Tell it to end, since its stdin stays open as long as a forked child lives. Wait until it has cleaned up.
+        if os.getpid() == pid:  # a forked child leaves the workspace to its parent
             janitor.communicate(b"\n")

@@ -1,0 +1,125 @@
+"""`Child`: the command, as `aioelect run` sees it through the supervisor."""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from aioelect import Term, events
+from aioelect.cli.exits import Exit
+from aioelect.cli.output import warn
+from aioelect.cli.run import supervisor
+
+
+class Child:
+    """A command and its descendants. The lock must have `on_event` as a listener."""
+
+    def __init__(self, command: Sequence[str], ttl: float) -> None:
+        self._command = command
+        self._grace = ttl / 10  # from SIGTERM to SIGKILL: half of what the lock has left at its deadline
+        self._loop = asyncio.get_running_loop()
+        self._control: socket.socket | None = None
+        self._group: int | None = None
+        self._interrupted = False
+
+    @property
+    def started(self) -> bool:
+        """Whether `run()` has started the supervisor."""
+        return self._control is not None
+
+    async def run(self, term: Term) -> int:
+        """Run the command, and return its exit code. Even a cancellation waits until all its processes have ended."""
+        control, theirs = socket.socketpair()
+        # On an error the socket is closed first, so the supervisor kills everything while we wait for it.
+        with self._start_supervisor(term, theirs), control:
+            self._control = control
+            try:
+                return await term.to_thread(self._follow, control)
+            finally:
+                self._take_terminal()
+                self._group = None
+
+    def on_event(self, event: events.Event) -> None:
+        """Move the supervisor's deadline after a renewal, and stop the command after a loss."""
+        if isinstance(event, events.Renewed):
+            self._send(f"deadline {_deadline(event.term)}")
+        elif isinstance(event, events.Lost):
+            self._send("stop")
+            self._loop.call_later(self._grace, self._signal_group, signal.SIGKILL)  # in case the supervisor hangs
+
+    def send_signal(self, number: int) -> None:
+        """Pass a signal on to the command. The second SIGINT kills it."""
+        self._send("kill" if number == signal.SIGINT and self._interrupted else f"signal {number}")
+        self._interrupted |= number == signal.SIGINT
+
+    def resume(self) -> None:
+        """Continue the command after the shell's `fg` or `bg`."""
+        if self._group and supervisor.foreground_group() == os.getpgrp():
+            supervisor.give_terminal(self._group)
+        self.send_signal(signal.SIGCONT)
+
+    def _start_supervisor(self, term: Term, control: socket.socket) -> subprocess.Popen[bytes]:
+        with control:
+            control.set_inheritable(True)
+            place = "foreground" if supervisor.foreground_group() == os.getpgrp() else "background"
+            settings = map(str, (control.fileno(), _deadline(term), self._grace, place))
+            return subprocess.Popen(  # noqa: S603
+                [sys.executable, "-I", "-S", supervisor.__file__, *settings, *self._command],
+                env={
+                    **os.environ,
+                    "AIOELECT_NAME": term.name,
+                    "AIOELECT_TOKEN": str(term.token),
+                    "AIOELECT_DEADLINE": f"{time.time() + term.remaining():.3f}",
+                },
+                close_fds=False,  # the command inherits our caller's files
+                process_group=0,  # a signal to our whole group must not stop or kill the supervisor
+            )
+
+    def _follow(self, control: socket.socket) -> int:
+        """Read the supervisor's reports until the end. This runs in a thread."""
+        with suppress(ConnectionError), control.makefile() as reports:
+            for report in reports:
+                match report.split():
+                    case ["started", pid]:
+                        self._group = int(pid)
+                    case ["suspended"]:
+                        self._loop.call_soon_threadsafe(self._suspend)
+                    case ["failed", errno]:
+                        warn(f"{self._command[0]}: {os.strerror(int(errno))}")
+                        return Exit.NOT_EXECUTABLE
+                    case ["ended", code]:
+                        return int(code)
+        self._signal_group(signal.SIGKILL)  # the supervisor has died
+        return 128 + signal.SIGKILL
+
+    def _suspend(self) -> None:
+        """After Ctrl-Z, suspend this process too, so that the shell shows its prompt."""
+        if self._take_terminal():
+            os.killpg(0, signal.SIGTSTP)
+            self.resume()
+
+    def _take_terminal(self) -> bool:
+        if self._group and supervisor.foreground_group() == self._group:
+            supervisor.give_terminal(os.getpgrp())
+            return True
+        return False
+
+    def _signal_group(self, number: int) -> None:
+        if self._group:
+            supervisor.send_signal(-self._group, number)
+
+    def _send(self, line: str) -> None:
+        if self._control:
+            with suppress(OSError):  # the supervisor has ended
+                self._control.send(f"{line}\n".encode(), socket.MSG_DONTWAIT)
+
+
+def _deadline(term: Term) -> float:
+    # In this order, a pause between the two readings can only make the deadline earlier.
+    now, remaining = supervisor.now(), term.remaining()
+    return now + remaining if remaining else float("-inf")

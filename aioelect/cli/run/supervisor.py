@@ -1,0 +1,194 @@
+"""The process between `aioelect run` and its command. It is a script, and imports only the standard library.
+
+    supervisor.py SOCKET DEADLINE GRACE foreground|background COMMAND...
+
+It kills the command and all its descendants GRACE seconds after the deadline, or as soon as the socket is closed.
+It reads these lines from the socket:
+
+    deadline TIME   move the deadline; TIME is a value of `now()`
+    signal N        send a signal to the command's process group
+    stop            send SIGTERM to all processes, and kill them after GRACE seconds at the latest
+    kill            kill them now
+
+It writes "started PID", "suspended", "failed ERRNO" and, once no process is left, "ended CODE".
+"""
+
+import ctypes
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+_LINUX = sys.platform == "linux"
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def now() -> float:
+    """Read a clock that all processes share, and that keeps counting while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME if _LINUX else time.CLOCK_MONOTONIC)
+
+
+def forwarded_signals() -> list[signal.Signals]:
+    """Return the signals that are meant for the command. What nohup has ignored stays ignored."""
+    numbers = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2
+    return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
+
+
+def send_signal(pid: int, number: int) -> bool:
+    """Signal a process, or a process group if `pid` is negative. Return whether that worked."""
+    try:
+        os.kill(pid, number)
+    except OSError:
+        return False
+    return True
+
+
+def foreground_group() -> int | None:
+    """Return the process group that has the terminal, if there is a terminal."""
+    with suppress(OSError), Path("/dev/tty").open("rb") as terminal:
+        return os.tcgetpgrp(terminal.fileno())
+    return None
+
+
+def give_terminal(group: int) -> None:
+    """Bring a process group to the foreground."""
+    handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # it would suspend a caller in the background
+    with suppress(OSError), Path("/dev/tty").open("rb") as terminal:
+        os.tcsetpgrp(terminal.fileno(), group)
+    signal.signal(signal.SIGTTOU, handler)
+
+
+class Supervisor:
+    """Runs one command, until none of its processes is left."""
+
+    def __init__(self, control: socket.socket, deadline: float, grace: float) -> None:
+        control.set_inheritable(False)
+        self._control = control
+        self._deadline = deadline
+        self._grace = grace
+        self._stopping = False
+        self._code: int | None = None
+        self._unread = b""
+        self._wakeup, writer = socket.socketpair()
+        writer.settimeout(0)
+        signal.set_wakeup_fd(writer.detach(), warn_on_full_buffer=False)
+        self._inputs = [self._wakeup, control]
+
+    def run(self, command: list[str], *, foreground: bool) -> None:
+        """Start the command, and follow instructions until all its processes have ended."""
+        for number in (signal.SIGCHLD, *forwarded_signals()):
+            signal.signal(number, lambda *_: None)  # wake up, but don't die
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # adopt orphans, so that no daemon escapes
+        try:
+            self._command = self._start(command, foreground=foreground)
+        except OSError as error:
+            self._report(f"failed {error.errno}")
+            return
+        while self._reap():
+            left = self._deadline + self._grace - now()
+            if left <= 0:
+                self._signal_all(signal.SIGKILL)  # what is forked meanwhile dies in the next round
+            # Never sleep for long: timers stand still while the machine is suspended.
+            ready, _, _ = select.select(self._inputs, [], [], min(max(left, 0.005), 0.25))
+            if self._wakeup in ready:
+                self._wakeup.recv(4096)
+            if self._control in ready:
+                self._read_instructions()
+        self._report(f"ended {self._code}")
+
+    def _start(self, command: list[str], *, foreground: bool) -> subprocess.Popen[bytes]:
+        supervisor = os.getpid()
+
+        def prepare() -> None:
+            _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+            if os.getppid() != supervisor or now() >= self._deadline:  # too late to begin
+                signal.raise_signal(signal.SIGKILL)
+            if foreground:
+                give_terminal(os.getpid())
+            self._report(f"started {os.getpid()}")
+
+        # preexec_fn is safe, since this process has no threads.
+        return subprocess.Popen(command, close_fds=False, process_group=0, preexec_fn=prepare)  # noqa: S603, PLW1509
+
+    def _read_instructions(self) -> None:
+        data = b""
+        with suppress(OSError):
+            data = self._control.recv(4096)
+        if not data:  # `aioelect run` has died
+            self._inputs.remove(self._control)
+            self._kill()
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        for line in lines:
+            match line.decode().split():
+                case ["deadline", deadline] if not self._stopping:
+                    self._deadline = float(deadline)
+                case ["signal", number]:
+                    send_signal(-self._command.pid, int(number))
+                case ["stop"]:
+                    self._stop()
+                case ["kill"]:
+                    self._kill()
+
+    def _stop(self) -> None:
+        if not self._stopping:
+            self._stopping, self._deadline = True, min(self._deadline, now())
+            self._signal_all(signal.SIGTERM)
+            self._signal_all(signal.SIGCONT)  # a suspended process can't react
+
+    def _kill(self) -> None:
+        self._stopping, self._deadline = True, float("-inf")
+
+    def _signal_all(self, number: int) -> None:
+        send_signal(-self._command.pid, number)
+        for pid in _descendants_outside(self._command.pid):
+            send_signal(pid, number)
+
+    def _reap(self) -> bool:
+        """Collect the processes that have ended. Return whether any are left."""
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+            except ChildProcessError:
+                return not _LINUX and send_signal(-self._command.pid, 0)  # only Linux lets us adopt orphans
+            if pid == 0:
+                return True
+            if pid == self._command.pid and os.WIFSTOPPED(status):
+                self._report("suspended")
+            elif pid == self._command.pid:
+                code = os.waitstatus_to_exitcode(status)
+                self._code = code if code >= 0 else 128 - code
+                self._stop()  # whatever it has left behind
+
+    def _report(self, line: str) -> None:
+        with suppress(OSError):
+            self._control.sendall(f"{line}\n".encode())
+
+
+def _prctl(option: int, value: int) -> None:
+    if _LINUX:
+        ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
+
+
+def _descendants_outside(group: int) -> list[int]:
+    """Return our descendants that have left a process group. Only Linux can tell."""
+    parents, groups = {}, {}
+    for process in Path("/proc").iterdir() if _LINUX else ():
+        with suppress(OSError, ValueError):  # it has just ended, or is not a process
+            pid = int(process.name)
+            parents[pid], groups[pid] = map(int, (process / "stat").read_bytes().rpartition(b")")[2].split()[1:3])
+    family = {os.getpid()}
+    while children := {pid for pid, parent in parents.items() if parent in family} - family:
+        family |= children
+    return [pid for pid in family - {os.getpid()} if groups[pid] != group]
+
+
+if __name__ == "__main__":
+    _, descriptor, deadline, grace, place, *command = sys.argv
+    control = socket.socket(fileno=int(descriptor))
+    Supervisor(control, float(deadline), float(grace)).run(command, foreground=place == "foreground")

@@ -1,0 +1,83 @@
+"""Each kind of address, and the passwords in them."""
+
+import json
+import sys
+
+import pytest
+
+from aioelect import ConfigurationError
+from aioelect.cli.address import open_store
+from support.commands import AIOELECT, Shell
+from support.etcd import Etcd
+from support.kubernetes import Kubernetes
+from support.servers import Server
+from support.topologies import Cluster, SentinelGroup
+
+
+async def check_commands(shell: Shell, url: str, name: str) -> None:
+    for command in (["ls"], ["show", name]):
+        inner = str(AIOELECT), *command, "--json", "--store", url
+        run = await shell.call("run", "--store", url, "--identity=pod-a", name, "--", *inner)
+        assert (name, "pod-a") in [(lock["name"], lock["holder"]["identity"]) for lock in json.loads(run.out)]
+    assert "no jobs" in (await shell.call("jobs", name, "--store", url, code=1)).err
+
+
+async def test_sentinel(shell: Shell, sentinel: SentinelGroup, name: str) -> None:
+    hosts = ",".join(f"127.0.0.1:{one.port}" for one in sentinel.sentinels)
+    await check_commands(shell, f"redis+sentinel://{hosts}/{sentinel.name}/2", name)
+    assert "db2" in sentinel.master.info("keyspace")
+
+
+async def test_cluster(shell: Shell, shared_cluster: Cluster, name: str) -> None:
+    await check_commands(shell, f"redis+cluster://127.0.0.1:{shared_cluster.nodes[0].port}", name)
+
+
+async def test_postgres(shell: Shell, postgres: str, name: str) -> None:
+    await check_commands(shell, postgres, name)
+
+
+async def test_etcd(shell: Shell, etcd: Etcd, name: str) -> None:
+    await check_commands(shell, "etcd://" + ",".join(url.removeprefix("http://") for url in etcd.urls), name)
+
+
+@pytest.mark.timeout(180)
+async def test_kubernetes(shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    assert "nobody holds" in (await shell.call("show", name, "--store=kubernetes://")).out
+    kubernetes.allow("list")
+    await check_commands(shell, f"kubernetes://{kubernetes.namespace}", name)
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("http://:secret@host", "scheme"),
+        ("host=db password=secret", "scheme"),
+        ("redis://:secret/x@host", "%2F"),
+        ("redis://me@home:secret@host/jobs", "number of a database"),
+        ("redis://host?password=secret&typo=1", "typo"),
+        ("redis+sentinel://host?sentinel_password=secret", "SERVICE"),
+        ("redis+cluster://:secret@host:6379/1", "cluster"),
+    ],
+)
+async def test_bad_url(url: str, why: str) -> None:
+    with pytest.raises(ConfigurationError, match=why) as caught:
+        async with open_store(url):
+            pass
+    assert "secret" not in str(caught.value)
+
+
+async def test_password_stays_hidden(shell: Shell, own_server: Server) -> None:
+    url = own_server.url.replace("://", "://me:hunter2@")
+    assert "hunter2" not in (await shell.call("run", "--store", url, "job", "--", "true", code=77)).err
+    own_server.call("ACL", "SETUSER", "me", "on", ">hunter2", "~*", "&*", "+@all")
+    run = shell.aioelect("run", "--store", url, "job", "--", "sh", "-c", "env; echo that is all; read line")
+    await run.says("that is all")
+    assert "hunter2" not in run.out + "".join(run.family().values())
+
+
+@pytest.mark.parametrize(("module", "extra"), [("click", "[cli]"), ("asyncpg", "[postgres]")])
+async def test_missing_extra(shell: Shell, module: str, extra: str) -> None:
+    script = f"import sys; sys.modules[{module!r}] = None; from aioelect.cli import main; main()"
+    command = shell.start(sys.executable, "-c", script, "ls", "--store=postgresql://localhost/app")
+    assert await command.exited() != 0 and extra in command.err

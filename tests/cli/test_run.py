@@ -1,0 +1,223 @@
+"""`aioelect run`, with real signals."""
+
+import os
+import re
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import Elector, FencedLock, Semaphore
+from support.commands import AIOELECT, PATIENCE, Command, Shell
+from support.processes import spawn
+from support.proxy import Proxy
+from support.servers import Server
+from support.wait import eventually
+
+KEY = "aioelect:{job}"
+LOOP = "echo up; while :; do sleep 0.05; done"
+# A command, its child and (on Linux) a daemon. All survive SIGTERM, and print when they were last alive.
+STUBBORN = r"""
+import os, signal, sys, time
+for number in signal.SIGTERM, signal.SIGINT:
+    signal.signal(number, lambda *_: os.write(1, b"signalled\n"))
+if os.fork() == 0 and os.fork() == 0:
+    if sys.platform == "linux" and "--no-daemon" not in sys.argv:
+        os.setsid()
+    if os.fork():
+        os._exit(0)
+    os.write(1, b"up\n")
+while True:
+    os.write(1, b"alive %f\n" % time.monotonic())
+    time.sleep(0.05)
+"""
+
+
+async def stubborn(shell: Shell, *options: str, daemon: bool = True) -> Command:
+    run = shell.aioelect("run", *options, "job", "--", sys.executable, "-c", STUBBORN, "" if daemon else "--no-daemon")
+    await run.says("up\n")
+    return run
+
+
+def last_alive(run: Command) -> float:
+    return max(map(float, re.findall(r"alive (\S+)\n", run.out)))
+
+
+async def expiry(server: Server) -> float:
+    """Wait until the lock has expired, and return when that was seen."""
+    await eventually(lambda: not server.call("EXISTS", KEY), PATIENCE)
+    return time.monotonic()
+
+
+def supervisor(run: Command) -> int:
+    (pid,) = (pid for pid, line in run.family().items() if "supervisor.py" in line)
+    return pid
+
+
+@pytest.mark.parametrize(("script", "code"), [("exit 7", 7), ("kill -9 $$", 137)])
+async def test_exit_code(shell: Shell, server: Server, script: str, code: int) -> None:
+    await shell.call("run", "job", "--", "sh", "-c", script, code=code)
+    assert not server.call("EXISTS", KEY)
+
+
+async def test_environment_and_stdin(shell: Shell, redis: Redis) -> None:
+    run = shell.aioelect("run", "job", "--", "sh", "-c", "echo $AIOELECT_NAME $AIOELECT_TOKEN; read code; exit $code")
+    await run.says("job ")
+    holder = await Elector(redis, "job").leader()
+    assert holder and run.out == f"job {holder.token}\n"
+    run.process.communicate(b"3\n")
+    assert await run.exited() == 3
+
+
+async def test_bad_command(shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "broken").write_bytes(b"\x7fELF")
+    await shell.call("run", "job", "--", "./missing", code=127)
+    await shell.call("run", "job", "--", "./broken", code=126)
+    (tmp_path / "broken").chmod(0o755)
+    await shell.call("run", "job", "--", "./broken", code=126)
+
+
+async def test_forgotten_name(shell: Shell) -> None:
+    assert "name is missing" in (await shell.call("run", "--", "nice", "true", code=64)).err
+
+
+async def test_min_hold_turns_the_next_away(shell: Shell) -> None:
+    await shell.call("run", "--ttl=5m", "--min-hold=4m", "job", "--", "true")
+    assert not (await shell.call("run", "--wait=0", "job", "--", "echo", "ran", code=75)).out
+    assert not (await shell.call("run", "--wait=0", "--conflict-exit-code=0", "job", "--", "echo", "ran")).out
+
+
+async def test_permits(shell: Shell, redis: Redis) -> None:
+    async with Semaphore(redis, "job", 1):
+        await shell.call("run", "--wait=0", "--permits=1", "job", "--", "true", code=75)
+        await shell.call("run", "--permits=2", "job", "--", "true")
+
+
+async def test_waits_until_release_or_signal(shell: Shell, redis: Redis) -> None:
+    async with FencedLock(redis, "job", identity="pod-a"):
+        patient, stopped = (shell.aioelect("run", "job", "--", "echo", "ran") for _ in range(2))
+        await patient.says("held by pod-a")
+        await stopped.says("held by pod-a")
+        stopped.process.terminate()
+        assert (await stopped.exited(), stopped.out, patient.out) == (143, "", "")
+    assert (await patient.exited(), patient.out) == (0, "ran\n")
+
+
+async def test_signals_are_passed_on(shell: Shell, server: Server) -> None:
+    names = "INT", "TERM", "HUP", "QUIT", "USR1", "USR2"
+    run = shell.aioelect("run", "job", "--", "sh", "-c", "".join(f"trap 'echo got {n}' {n}; " for n in names) + LOOP)
+    await run.says("up\n")
+    for name in names:
+        run.process.send_signal(signal.Signals[f"SIG{name}"])
+        await run.says(f"got {name}")
+    assert server.call("EXISTS", KEY)
+
+
+async def test_second_interrupt_kills(shell: Shell) -> None:
+    run = await stubborn(shell)
+    run.process.send_signal(signal.SIGINT)
+    await run.says("signalled")
+    run.process.send_signal(signal.SIGINT)
+    assert (await run.exited(), run.family()) == (137, {})
+
+
+async def test_leftovers_end_before_the_release(shell: Shell, server: Server) -> None:
+    run = shell.aioelect(
+        "run", "job", "--", "sh", "-c", '"$@" & read line; exit 3', "sh", sys.executable, "-c", STUBBORN
+    )
+    await run.says("up\n")
+    assert run.process.stdin
+    run.process.stdin.close()
+    released_at = await expiry(server)
+    assert (await run.exited(), run.family()) == (3, {})
+    assert last_alive(run) < released_at
+
+
+async def test_kill_9_ends_all_descendants(shell: Shell) -> None:
+    run = await stubborn(shell, "--ttl=1h")
+    os.killpg(run.process.pid, signal.SIGKILL)
+    await eventually(lambda: not run.family(), PATIENCE)
+
+
+async def test_frozen_run_kills_before_expiry(shell: Shell, server: Server) -> None:
+    run = await stubborn(shell, "--ttl=12")
+    os.killpg(run.process.pid, signal.SIGSTOP)
+    expired_at = await expiry(server)
+    run.process.send_signal(signal.SIGCONT)
+    assert (await run.exited(), run.family()) == (76, {})
+    assert last_alive(run) < expired_at - 0.1
+
+
+@pytest.mark.full
+async def test_silent_store_kills_before_expiry(shell: Shell, server: Server, proxy: Proxy) -> None:
+    run = await stubborn(shell, "--store", proxy.url)
+    proxy.black_hole()
+    expired_at = await expiry(server)
+    assert (await run.exited(), run.family()) == (76, {})
+    assert last_alive(run) < expired_at - 0.1
+
+
+@pytest.mark.full
+async def test_renewals_move_the_deadline(shell: Shell) -> None:
+    await shell.call("run", "--ttl=8", "job", "--", "sleep", "9")
+
+
+@pytest.mark.full
+async def test_loss_leaves_time_to_clean_up(shell: Shell, server: Server) -> None:
+    run = shell.aioelect("run", "--ttl=24", "job", "--", "sh", "-c", f"trap 'echo cleaned; exit 0' TERM; {LOOP}")
+    await run.says("up\n")
+    server.call("DEL", KEY)
+    assert (await run.exited(), run.out) == (76, "up\ncleaned\n")
+    assert run.err.count("is lost") == 1
+
+
+@pytest.mark.full
+async def test_killed_supervisor(shell: Shell) -> None:
+    run = await stubborn(shell, daemon=False)
+    os.kill(supervisor(run), signal.SIGKILL)
+    assert await run.exited() == 137
+    await eventually(lambda: not run.family(), PATIENCE)
+
+
+@pytest.mark.full
+async def test_frozen_supervisor(shell: Shell, server: Server) -> None:
+    run = await stubborn(shell, daemon=False)
+    os.kill(supervisor(run), signal.SIGSTOP)
+    server.call("DEL", KEY)
+    await eventually(lambda: run.family().keys() == {run.process.pid, supervisor(run)}, PATIENCE)
+
+
+async def test_prompt_ctrl_z_and_ctrl_c(server: Server, tmp_path: Path) -> None:
+    (tmp_path / "job").write_text("echo started; while read line; do echo got-$line; done")
+    ours, theirs = os.openpty()
+    os.set_blocking(ours, False)
+
+    async def enter(keys: str, expect: str) -> None:
+        screen = bytearray()
+
+        def shown() -> bool:
+            with suppress(BlockingIOError):
+                screen.extend(os.read(ours, 65536))
+            return expect.encode() in screen
+
+        os.write(ours, keys.encode())
+        await eventually(shown, PATIENCE)
+
+    login = "import os; os.login_tty(0); os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
+    env = {**os.environ, "PS1": "code $?>", "HISTFILE": ""}
+    with spawn([sys.executable, "-c", login], stdin=theirs, env=env, cwd=tmp_path) as bash:
+        try:
+            await enter(f"{AIOELECT} run --store {server.url} --ttl 1m job -- sh job\n", "started")
+            await enter("one\n", "got-one")
+            await enter("\x1a", "Stopped")
+            await enter("fg\ntwo\n", "got-two")
+            await enter("\x03", "code 130>")
+        finally:
+            bash.kill()
+            os.close(ours)
+            os.close(theirs)
+    assert not server.call("EXISTS", KEY)
