@@ -53,6 +53,9 @@ class _Acquisition:
         granted, sent_at = await self._wait_for_grant(give_up_at)
         source = self._settings.tokens
         token = granted.token if source is None else await self._fetch_token(source, sent_at)
+        if granted.lost and granted.lost.done():  # our token might be higher than that of the next holder
+            name = self._claim.name
+            raise StoreUnavailable(f"{name!r} was lost while it was being acquired", name=name, reason="late grant")
         self._queue.note(Held(self._claim.ttl, self._claim.identity))
         return LockTerm(self._settings, self._store, self._queue, self._claim, granted, token, sent_at)
 

@@ -13,13 +13,13 @@ _PASSING_CODES = 1, 2, 4, 8, 10, 13, 14  # gRPC: cancelled, unknown, deadline, e
 _KNOWN = {
     "requested lease not found": (StoreUnavailable, "expired", "try again"),
     "database space exceeded": (StoreUnavailable, "full", "compact and defragment it, then disarm the alarm"),
-    "invalid auth token": (StoreUnavailable, "auth", "try again"),
-    "revision of auth store is old": (StoreUnavailable, "auth", "try again"),
-    "revision in header is old": (StoreUnavailable, "auth", "try again"),
+    "invalid auth token": (StoreUnavailable, "authentication", "try again"),
+    "revision of auth store is old": (StoreUnavailable, "authentication", "try again"),
+    "revision in header is old": (StoreUnavailable, "authentication", "try again"),
     "permission denied": (StoreRejected, "permission", "grant the user readwrite on the store's prefix"),
-    "user name is empty": (StoreRejected, "auth", "pass user= and password="),
-    "authentication failed": (StoreRejected, "auth", "correct user= and password="),
-    "authentication is not enabled": (StoreRejected, "auth", "leave out user= and password="),
+    "user name is empty": (StoreRejected, "authentication", "pass user= and password="),
+    "authentication failed": (StoreRejected, "authentication", "correct user= and password="),
+    "authentication is not enabled": (StoreRejected, "authentication", "leave out user= and password="),
 }
 
 

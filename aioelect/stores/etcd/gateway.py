@@ -103,7 +103,7 @@ class Gateway:
             try:
                 return await self._post(url, path, body, auth)
             except StoreUnavailable as error:
-                if error.reason != "auth":
+                if error.reason != "authentication":
                     raise
         async with self._logging_in:  # checking a password is slow, so one request does it for all
             if self._auth is auth:
@@ -160,4 +160,4 @@ def _parse(data: bytes, status: int) -> Json:
     if status >= 500 or status == 429:  # from a load balancer
         raise StoreUnavailable(f"etcd is unavailable (HTTP {status})", reason="connection")
     message = f"this is not etcd's JSON gateway (HTTP {status}): correct the URL, or pass etcd --enable-grpc-gateway"
-    raise StoreRejected(message, reason="config")
+    raise StoreRejected(message, reason="configuration")

@@ -186,7 +186,7 @@ class EtcdStore:
         number = decode(base.get("value", "")) if base else "0"
         if not number.isdecimal():
             message = f"{self._prefix}/base is not a number: put the time in microseconds there"
-            raise StoreRejected(message, reason="config")
+            raise StoreRejected(message, reason="configuration")
         return oldest, int(number) + int(oldest.get("create_revision", 0))
 
     # Leases

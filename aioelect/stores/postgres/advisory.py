@@ -69,7 +69,7 @@ class AdvisoryStore:
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""
         if claim.metadata not in (None, "{}"):
-            raise StoreRejected("advisory locks can't carry metadata: use PostgresStore", reason="config")
+            raise StoreRejected("advisory locks can't carry metadata: use PostgresStore", reason="configuration")
         if session := self._sessions.get(claim):
             await session.renew(timeout)
             return Granted(None, lost=session.ended)
@@ -199,4 +199,4 @@ class _Session:
 def _refuse_pooler(database: Database) -> None:
     if database.behind_pooler:
         message = "the DSN leads to a pooler such as PgBouncer, where several clients could hold one advisory lock"
-        raise StoreRejected(f"{message}: use PostgresStore, or connect to the server itself", reason="config")
+        raise StoreRejected(f"{message}: use PostgresStore, or connect to the server itself", reason="configuration")

@@ -163,7 +163,7 @@ class Database:
                 connection = await self.connect()
             try:
                 if self.behind_pooler:
-                    raise StoreRejected("LISTEN doesn't work through a pooler", reason="config")
+                    raise StoreRejected("LISTEN doesn't work through a pooler", reason="configuration")
                 closed = asyncio.get_running_loop().create_future()
                 connection.add_termination_listener(closed.set_result)
                 async with asyncio.timeout(_CONNECT_TIMEOUT):

@@ -19,8 +19,8 @@ _UNAVAILABLE = {
     "58": "other",  # I/O error
 }
 _REJECTED = {
-    "28": ("auth", "correct the user and password in the DSN, or pg_hba.conf"),
-    "3D000": ("config", "correct the DSN, or create the database"),
+    "28": ("authentication", "correct the user and password in the DSN, or pg_hba.conf"),
+    "3D000": ("configuration", "correct the DSN, or create the database"),
     "42501": ("permission", "run `store.ddl` as an administrator, and grant what docs/stores/postgres.md lists"),
 }
 
@@ -40,7 +40,7 @@ def translated() -> Iterator[None]:
         raise StoreUnavailable("PostgreSQL is read-only: a standby, or a failover", reason="readonly") from None
     except (ValueError, TypeError) as error:
         message = f"asyncpg raised {type(error).__name__}: check the DSN and the options, and URL-encode the password"
-        raise StoreRejected(message, reason="config") from None
+        raise StoreRejected(message, reason="configuration") from None
     except (asyncpg.InterfaceError, asyncpg.InternalClientError):
         raise StoreUnavailable("the connection to PostgreSQL was closed", reason="connection") from None
 

@@ -76,6 +76,7 @@ BEGIN
                     metadata = _metadata, reserved_for = NULL, waiters = array_remove(waiters, _waiter)
                 WHERE name = _name;
             -- Drawn only now that the name is ours: an earlier token could be below that of a holder in between.
+            -- The row must be live by then, since next_token() deletes expired ones.
             granted := CASE WHEN _lock.owner = _owner THEN _lock.token ELSE {schema}.next_token(_seen) END;
             UPDATE {schema}.locks SET token = granted WHERE name = _name;
             IF _metadata IS NOT NULL THEN

@@ -1,0 +1,118 @@
+"""What is special about `AdvisoryStore`. See also test_contract.py and ../guarantees."""
+
+import asyncio
+
+import asyncpg
+import pytest
+
+from aioelect import (
+    ConfigurationError,
+    Elector,
+    FencedLock,
+    Lease,
+    LeaseLost,
+    NotAcquired,
+    StoreRejected,
+    StoreUnavailable,
+)
+from aioelect.fencing import PostgresSequence
+from aioelect.stores import AdvisoryStore, Claim
+from support.pgbouncer import pgbouncer, via
+from support.postgres import Postgres, execute, hanging, sessions
+from support.proxy import Proxy
+from support.wait import eventually
+
+TIMEOUT = 20
+LONG = 600
+
+
+def holders(url: str) -> list[int]:
+    query = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND pid = ANY(%s)"
+    return [pid for (pid,) in execute(url, query, sessions(url))]
+
+
+@pytest.mark.parametrize("shared", [1, 3])
+async def test_pgbouncer_is_refused(postgres: str, shared: int) -> None:
+    with pgbouncer(postgres, shared) as url:
+        tries = [Lease(AdvisoryStore(url), "a", ttl=LONG).acquire() for _ in range(3)]
+        for outcome in await asyncio.gather(*tries, return_exceptions=True):
+            assert isinstance(outcome, StoreRejected) and "PostgresStore" in str(outcome)
+        assert not holders(postgres)
+
+
+async def test_lost_connection_cancels_at_once(postgres: str) -> None:
+    with pytest.raises(LeaseLost):
+        async with asyncio.timeout(TIMEOUT), FencedLock(AdvisoryStore(postgres), "a", ttl=LONG):
+            execute(postgres, "SELECT pg_terminate_backend(%s)", *holders(postgres))
+            await asyncio.Event().wait()
+
+
+async def test_loss_before_the_token_starts_no_work(postgres: str) -> None:
+    store = AdvisoryStore(postgres)
+
+    async def tokens(name: str) -> int:
+        await store.aclose()
+        async with FencedLock(AdvisoryStore(postgres), name):
+            return 2  # higher than this holder's
+
+    with pytest.raises(StoreUnavailable):
+        await FencedLock(store, "a", ttl=LONG, tokens=tokens).acquire()
+
+
+async def test_slow_renewal_keeps_the_lock(postgres: str) -> None:
+    store, claim = AdvisoryStore(postgres), Claim("a", "0" * 32, LONG, "pod", "0" * 16)
+    await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    with hanging(*holders(postgres)):
+        for _ in range(2):
+            with pytest.raises(StoreUnavailable):
+                await store.renew(claim, timeout=0.1)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert holders(postgres)
+
+
+async def test_ends_without_renewal(postgres: str) -> None:
+    store, claim = AdvisoryStore(postgres), Claim("a", "0" * 32, 0.2, "pod", "0" * 16)
+    await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    await eventually(lambda: not holders(postgres), TIMEOUT)
+    assert not await store.renew(claim, timeout=TIMEOUT)
+
+
+async def test_cancelled_try_is_undone(shared_postgres: Postgres, postgres: str) -> None:
+    async with Proxy(shared_postgres, raw=True) as proxy:
+        proxy.reply(times=None).delay(0.1)
+        taking = asyncio.create_task(
+            Lease(AdvisoryStore(via(postgres, proxy.port)), "a", ttl=LONG)(asyncio.sleep)(LONG)
+        )
+        await eventually(lambda: holders(postgres), TIMEOUT)
+        taking.cancel()
+        await eventually(lambda: taking.done() and not holders(postgres), TIMEOUT)
+
+
+async def test_tokens(postgres: str) -> None:
+    store = AdvisoryStore(postgres)
+    async with FencedLock(store, "a") as term:
+        with pytest.raises(ConfigurationError, match="PostgresSequence"):
+            _ = term.token
+    execute(postgres, "CREATE SEQUENCE aioelect_token START 7")
+    async with (
+        asyncpg.create_pool(postgres, min_size=1) as pool,
+        FencedLock(store, "a", tokens=PostgresSequence(pool)) as term,
+    ):
+        assert term.token == 7
+
+
+async def test_scope(shared_postgres: Postgres, postgres: str) -> None:
+    async with FencedLock(AdvisoryStore(postgres), "a", identity="pod-1"):
+        with pytest.raises(NotAcquired, match="pod-1"):
+            await Lease(AdvisoryStore(postgres), "a", ttl=LONG).acquire()
+        for other in AdvisoryStore(postgres, prefix="other"), AdvisoryStore(shared_postgres.url):
+            async with Lease(other, "a", ttl=LONG):
+                pass
+
+
+async def test_election(postgres: str) -> None:
+    async with Elector(AdvisoryStore(postgres), "a", ttl=LONG, identity="pod-1") as elector:
+        await elector.wait_elected()
+        assert (leader := await elector.leader()) and leader.identity == "pod-1"
+    with pytest.raises(StoreRejected, match="metadata"):
+        await Elector(AdvisoryStore(postgres), "a", metadata={"url": "x"}).run(lambda _: asyncio.sleep(0))

@@ -1,0 +1,248 @@
+"""What is special about `EtcdStore`. See also test_contract.py and ../guarantees."""
+
+import asyncio
+import secrets
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+import pytest
+from aiohttp import test_utils, web
+
+from aioelect import ConfigurationError, FencedLock, LeaseLost, StoreError, StoreRejected, StoreUnavailable
+from aioelect.stores import Claim, EtcdStore, Granted, Held
+from support.etcd import Etcd
+from support.proxy import Proxy
+from support.tls import Certificates
+from support.wait import eventually
+
+TIMEOUT = 20
+MakeEtcd = Callable[..., Etcd]
+
+
+def new_claim(name: str = "a", ttl: float = 300) -> Claim:
+    return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+
+
+async def take(store: EtcdStore, claim: Claim, timeout: float = TIMEOUT) -> int:
+    answer = await store.acquire(claim, queue=False, timeout=timeout)
+    assert isinstance(answer, Granted) and answer.token
+    return answer.token
+
+
+async def renews(store: EtcdStore, claim: Claim) -> bool:
+    with suppress(StoreUnavailable):
+        return await store.renew(claim, timeout=4)
+    return False
+
+
+def test_bad_arguments() -> None:
+    with pytest.raises(ConfigurationError, match="at least 1 s"):
+        FencedLock(EtcdStore("http://etcd:2379"), "a", ttl=0.5)
+    for urls in (), "etcd:2379", "http://app:hunter2@etcd:2379", "http://etcd:2379/v3":
+        with pytest.raises(ConfigurationError, match="urls") as caught:
+            EtcdStore(urls)
+        assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "error"),
+    [
+        (400, '{"code": 11, "message": "too large lease TTL"}', StoreRejected),  # 3.6 has no "error" field
+        (200, '{"error": {"code": 14, "message": "no leader"}}', StoreUnavailable),
+        (502, "Bad Gateway", StoreUnavailable),
+        (404, "Not Found", StoreRejected),
+        (200, "{}", StoreRejected),
+    ],
+)
+async def test_other_replies(status: int, body: str, error: type[StoreError]) -> None:
+    async def reply(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=status, text=body)
+
+    async with test_utils.RawTestServer(reply) as server:
+        with pytest.raises(error):
+            await EtcdStore(str(server.make_url("/"))).read_record("a", timeout=TIMEOUT)
+
+
+async def test_base_of_tokens(etcd: Etcd) -> None:
+    store, microseconds = EtcdStore(etcd.urls), time.time_ns() // 1000
+    assert await take(store, new_claim("a")) > microseconds
+    etcd.control("put", "aioelect/base", str(2 * microseconds))
+    assert await take(store, new_claim("b")) > 2 * microseconds
+    etcd.control("put", "aioelect/base", "17664N")
+    with pytest.raises(StoreRejected, match="microseconds"):
+        await take(store, new_claim("c"))
+
+
+async def test_queue(etcd: Etcd) -> None:
+    store = EtcdStore(etcd.urls)
+    holder, gone, first, second = claims = [new_claim() for _ in range(4)]
+    for claim in claims:
+        await store.acquire(claim, queue=True, timeout=TIMEOUT)
+    assert not await store.renew(first, timeout=TIMEOUT)
+    assert not await store.release(gone, timeout=TIMEOUT)
+    assert await store.release(holder, timeout=TIMEOUT)
+    assert isinstance(await store.acquire(second, queue=False, timeout=TIMEOUT), Held)
+    await take(store, first)
+    assert await store.release(first, timeout=TIMEOUT)
+    assert (etcd.keys(), etcd.leases()) == (["aioelect/base"], [])
+
+
+async def test_expired_waiter_queues_again(etcd: Etcd) -> None:
+    store, frozen = EtcdStore(etcd.urls), new_claim(ttl=3)
+    async with FencedLock(store, "a"):
+        await store.acquire(frozen, queue=True, timeout=TIMEOUT)
+    async with FencedLock(store, "a", wait=TIMEOUT) as term:
+        assert isinstance(await store.acquire(frozen, queue=True, timeout=TIMEOUT), Held)
+    assert await take(store, frozen) > term.token
+
+
+async def test_repeated_acquire_restarts_the_ttl(etcd: Etcd) -> None:
+    def left() -> int:
+        return int(etcd.members[0].ask("lease/timetolive", {"ID": etcd.leases()[0]})["TTL"])
+
+    await take(store := EtcdStore(etcd.urls), claim := new_claim())
+    await eventually(lambda: left() <= 297, TIMEOUT)
+    began = time.monotonic()
+    await take(store, claim)
+    assert left() + 1 >= 300 - (time.monotonic() - began)
+
+
+async def test_late_acquire_after_its_undo(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        store, claim = EtcdStore(f"http://127.0.0.1:{proxy.port}"), new_claim()
+        late = proxy.request(lambda chunk: "kv/txn" in str(chunk.args)).hold()
+        taking = asyncio.create_task(take(store, claim))
+        await late.reached(timeout=TIMEOUT)
+        await store.release(claim, timeout=TIMEOUT)
+        late.release()
+        with pytest.raises(StoreUnavailable):
+            await taking
+    assert not etcd.keys("aioelect/locks") and not etcd.leases()
+
+
+async def test_deleted_or_foreign_key(etcd: Etcd) -> None:
+    await take(store := EtcdStore(etcd.urls), claim := new_claim())
+    etcd.control("del", "--prefix", "aioelect/locks/")
+    assert not await store.renew(claim, timeout=TIMEOUT)
+    etcd.control("put", "aioelect/locks/a/1", "not ours")
+    assert isinstance(await store.acquire(claim, queue=True, timeout=TIMEOUT), Held)
+
+
+async def test_renewal_passes_a_crowd(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        store = EtcdStore(f"http://127.0.0.1:{proxy.port}")
+        await take(store, claim := new_claim())
+        hints: list[list[float]] = [[] for _ in range(200)]
+        with ExitStack() as stack:
+            for job, its_hints in enumerate(hints):
+                stack.enter_context(store.watch_record(str(job), its_hints.append))
+            await eventually(lambda: all(hints), TIMEOUT)
+            assert len(proxy.connections) <= 2
+            for its_hints in hints:
+                its_hints.clear()
+            slow = proxy.request(lambda chunk: "kv/txn" in str(chunk.args), times=None).hold()
+            crowd = asyncio.gather(
+                *(store.write_record(str(n), "", expected=None, timeout=TIMEOUT) for n in range(200))
+            )
+            await slow.reached(timeout=TIMEOUT)
+            assert await store.renew(claim, timeout=TIMEOUT / 2)
+            slow.remove()
+            assert all(await crowd)
+            await eventually(lambda: all(hints), TIMEOUT)
+        assert await store.read_record("0", timeout=TIMEOUT) == ""
+
+
+async def test_one_try_passes_dead_members(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        proxy.black_hole()
+        await take(EtcdStore([f"http://127.0.0.1:{proxy.port}", "http://127.0.0.1:1", *etcd.urls]), new_claim(), 8)
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+async def test_leader_fails(make_etcd: MakeEtcd, fault: str) -> None:
+    """The holder keeps its lock, and a waiter that was watching the failed member gets it next."""
+    etcd = make_etcd(3)
+    leader = etcd.leader
+    store = EtcdStore(sorted(etcd.urls, key=lambda url: url != leader.url))
+    token = await take(store, claim := new_claim())
+    waiter = asyncio.create_task(FencedLock(store, "a", ttl=300).acquire())
+    await eventually(lambda: len(etcd.keys("aioelect/locks")) == 2, TIMEOUT)
+    getattr(leader, fault)()
+    await eventually(lambda: renews(store, claim), TIMEOUT)
+    assert not waiter.done()
+    await store.release(claim, timeout=TIMEOUT)
+    term = await asyncio.wait_for(waiter, TIMEOUT)
+    assert term.token > token
+    await term.release()
+
+
+async def test_no_majority(make_etcd: MakeEtcd) -> None:
+    etcd = make_etcd(3)
+    store, leader = EtcdStore(etcd.urls), etcd.leader
+    with pytest.raises(LeaseLost):
+        async with FencedLock(store, "a", ttl=3):
+            for member in {*etcd.members} - {leader}:
+                member.kill()
+            await asyncio.sleep(TIMEOUT)
+    with pytest.raises(StoreUnavailable):
+        await take(store, new_claim("b"), timeout=1)
+
+
+async def test_authentication(make_etcd: MakeEtcd) -> None:
+    etcd = make_etcd(bcrypt_cost=4)
+    store, claim = EtcdStore(etcd.urls, user="app", password="hunter2"), new_claim()
+    with pytest.raises(StoreRejected, match="leave out user="):
+        await take(store, claim)
+    for user in "root", "app":
+        etcd.control("user", "add", f"{user}:hunter2")
+        etcd.control("role", "add", user)
+        etcd.control("user", "grant-role", user, user)
+    etcd.control("auth", "enable")
+    etcd.user = "root:hunter2"
+    wrong = EtcdStore(etcd.urls, user="app", password="hunter3")
+    for refused, advice in (store, "readwrite"), (wrong, "correct user="), (EtcdStore(etcd.urls), "pass user="):
+        with pytest.raises(StoreRejected, match=advice) as caught:
+            await take(refused, claim)
+        assert "hunter" not in f"{caught.value} {refused!r}"
+    etcd.control("role", "grant-permission", "app", "readwrite", "--prefix", "aioelect/")
+    await take(store, claim)
+    etcd.control("auth", "disable")  # this ends all logins
+    etcd.user = None
+    etcd.control("auth", "enable")
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert await store.release(claim, timeout=TIMEOUT)
+
+
+async def test_tls(etcd: Etcd, certificates: Certificates) -> None:
+    async with Proxy(etcd.members[0], raw=True, tls=certificates.server) as proxy:
+        url = f"https://127.0.0.1:{proxy.port}"
+        with pytest.raises(StoreUnavailable, match="certificate verify failed"):
+            await take(EtcdStore(url), new_claim())
+        store = EtcdStore(url, tls=ssl.create_default_context(cafile=certificates.ca_file))
+        await take(store, new_claim())
+        await store.aclose()
+
+
+async def test_full_cluster(make_etcd: MakeEtcd) -> None:
+    etcd = make_etcd()
+    await take(store := EtcdStore(etcd.urls), claim := new_claim())
+    etcd.members[0].ask("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"})
+    with pytest.raises(StoreUnavailable, match="defragment"):
+        await take(store, new_claim("b"))
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert await store.release(claim, timeout=TIMEOUT)
+
+
+def test_successive_loops(etcd: Etcd) -> None:
+    store = EtcdStore(etcd.urls)
+
+    async def main() -> None:
+        hinted = asyncio.Event()
+        async with FencedLock(store, "a"):
+            with store.watch("a", lambda _: hinted.set()):
+                await hinted.wait()
+
+    for _ in range(2):
+        asyncio.run(main())

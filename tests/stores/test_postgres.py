@@ -1,0 +1,271 @@
+"""What is special about `PostgresStore`. See also test_contract.py and ../guarantees."""
+
+import asyncio
+import re
+import secrets
+import traceback
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import asyncpg
+import pytest
+
+from aioelect import ConfigurationError, FencedLock, Lease, StoreError, StoreRejected, StoreUnavailable
+from aioelect.stores import Claim, Granted, Held, PostgresStore
+from support.pgbouncer import pgbouncer, via
+from support.postgres import Postgres, execute, hanging, sessions
+from support.proxy import Proxy
+from support.wait import eventually
+
+TIMEOUT = 20
+BLOCKED = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
+
+@pytest.fixture
+def store(postgres: str) -> PostgresStore:
+    store = PostgresStore(postgres)
+    execute(postgres, store.ddl)
+    return store
+
+
+@pytest.fixture
+async def admin(postgres: str) -> AsyncIterator[asyncpg.Connection]:
+    connection = await asyncpg.connect(postgres)
+    yield connection
+    await connection.close()
+
+
+def new_claim(name: str = "a") -> Claim:
+    return Claim(name, secrets.token_hex(16), 300, "pod", secrets.token_hex(8))
+
+
+async def take(store: PostgresStore, claim: Claim, timeout: float = TIMEOUT) -> int:
+    answer = await store.acquire(claim, queue=False, timeout=timeout)
+    assert isinstance(answer, Granted) and answer.token
+    return answer.token
+
+
+async def block(admin: asyncpg.Connection, *names: str) -> None:
+    """Keep those who acquire these names waiting, until a ROLLBACK."""
+    await admin.execute("BEGIN")
+    await admin.execute("INSERT INTO aioelect.locks (name) SELECT unnest($1::text[])", names)
+
+
+def set_default(url: str, setting: str) -> None:
+    server, _, database = url.rpartition("/")
+    execute(f"{server}/postgres", f"ALTER DATABASE {database} SET {setting}")
+
+
+def test_bad_arguments() -> None:
+    with pytest.raises(ConfigurationError, match="dsn") as caught:
+        PostgresStore("mysql://app:hunter2@host/app")
+    assert "hunter2" not in str(caught.value)
+    with pytest.raises(ConfigurationError, match="schema"):
+        PostgresStore("postgresql://host/app", schema="a; DROP")
+
+
+@pytest.mark.parametrize(
+    ("address", "error"),
+    [
+        ("nobody:hunter2@127.0.0.1:{}/postgres", StoreRejected),
+        ("postgres:hunter2@127.0.0.1:{}/missing", StoreRejected),
+        ("postgres:hunter2/x@127.0.0.1:{}/postgres", StoreRejected),
+        ("postgres:hunter2@127.0.0.1:1/postgres", StoreUnavailable),
+    ],
+)
+async def test_wrong_address(shared_postgres: Postgres, address: str, error: type[StoreError]) -> None:
+    store = PostgresStore(f"postgresql+asyncpg://{address.format(shared_postgres.port)}")
+    with pytest.raises(error) as caught:
+        await take(store, new_claim())
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value)) + repr(store)
+
+
+async def test_many_create_the_schema_at_once(postgres: str) -> None:
+    await asyncio.gather(*(take(PostgresStore(postgres, schema="order"), new_claim(str(n))) for n in range(8)))
+    await take(PostgresStore(postgres), new_claim("0"))
+
+
+async def test_documented_rights(postgres: str) -> None:
+    user = f"user_{secrets.token_hex(4)}"
+    execute(postgres, f"CREATE USER {user}")
+    store, claim = PostgresStore(postgres, user=user), new_claim()
+    with pytest.raises(StoreRejected, match=r"store\.ddl"):
+        await take(store, claim)
+    page = (Path(__file__).parents[2] / "docs/stores/postgres.md").read_text()
+    execute(postgres, store.ddl + "".join(re.findall("GRANT .*;", page)).replace("app_user", user))
+    await take(store, claim)
+    assert await store.release(claim, timeout=TIMEOUT)
+    assert await store.write_record("a", "b", expected=None, timeout=TIMEOUT)
+
+
+async def test_owner_is_not_stored(store: PostgresStore, postgres: str) -> None:
+    await take(store, claim := new_claim())
+    assert claim.owner not in str(execute(postgres, "SELECT * FROM aioelect.locks"))
+
+
+async def test_rows_do_not_pile_up(store: PostgresStore, postgres: str) -> None:
+    await take(store, new_claim("crashed"))
+    execute(postgres, "UPDATE aioelect.locks SET expires = now() - interval '2 minutes'")
+    await take(store, new_claim("held"))
+
+    async def swept() -> bool:
+        async with FencedLock(store, secrets.token_hex(4)):
+            pass
+        return execute(postgres, "SELECT name FROM aioelect.locks") == [("held",)]
+
+    await eventually(swept, TIMEOUT)
+
+
+async def test_tokens_survive_a_lost_sequence(store: PostgresStore, postgres: str) -> None:
+    first = await take(store, new_claim("a"))
+    execute(postgres, "SELECT setval('aioelect.tokens', 1)")
+    assert await take(PostgresStore(postgres), new_claim("b")) > first
+
+    execute(postgres, "SELECT setval('aioelect.tokens', %s)", 2 * first)  # as if the old server's clock was ahead
+    ahead = await take(store, new_claim("c"))
+    execute(postgres, "SELECT setval('aioelect.tokens', 1)")
+    assert await take(store, new_claim("d")) > ahead
+
+
+async def test_token_is_drawn_after_the_grant(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
+    await block(admin, "a")
+    slow = asyncio.create_task(take(store, new_claim()))
+    await eventually(lambda: execute(postgres, BLOCKED), TIMEOUT)
+    between = await take(store, new_claim("b"))
+    await admin.execute("ROLLBACK")
+    assert await slow > between
+
+
+async def test_database_defaults_do_not_matter(store: PostgresStore, postgres: str) -> None:
+    set_default(postgres, "synchronous_commit = off")
+    set_default(postgres, "default_transaction_isolation = serializable")
+    settings = "current_setting('synchronous_commit') || ', ' || current_setting('transaction_isolation')"
+    execute(postgres, f"ALTER TABLE aioelect.locks ADD settings text DEFAULT {settings}")
+    await take(store, new_claim())
+    assert execute(postgres, "SELECT settings FROM aioelect.locks") == [("on, read committed",)]
+
+
+async def test_refusal_writes_nothing(store: PostgresStore, admin: asyncpg.Connection) -> None:
+    await take(store, new_claim())
+    await admin.execute("BEGIN; LOCK aioelect.locks IN EXCLUSIVE MODE")
+    assert isinstance(await store.acquire(new_claim(), queue=False, timeout=TIMEOUT), Held)
+
+
+async def test_queue(store: PostgresStore, postgres: str) -> None:
+    holder, gone, first, second = claims = [new_claim() for _ in range(4)]
+    for claim in claims:
+        await store.acquire(claim, queue=True, timeout=TIMEOUT)
+    await store.release(gone, timeout=TIMEOUT)
+    await store.release(holder, timeout=TIMEOUT)
+    assert execute(postgres, "SELECT reserved_for, waiters FROM aioelect.locks") == [(first.waiter, [second.waiter])]
+    assert await store.holder("a", timeout=TIMEOUT) is None
+    async with asyncio.timeout(TIMEOUT), FencedLock(store, "a", ttl=300):  # both waiters are dead
+        pass
+
+
+async def test_undo_does_not_overtake(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
+    await block(admin, "a")
+    taking = asyncio.create_task(take(store, claim := new_claim()))
+    await eventually(lambda: execute(postgres, BLOCKED), TIMEOUT)
+    taking.cancel()
+    undo = asyncio.create_task(store.release(claim, timeout=TIMEOUT))
+    await asyncio.wait({undo}, timeout=0.3)
+    await admin.execute("ROLLBACK")
+    assert await undo
+
+
+async def test_server_gives_up_too(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
+    await block(admin, "a")
+    with pytest.raises(StoreUnavailable) as caught:
+        await take(store, new_claim(), timeout=0.5)
+    assert caught.value.reason == "timeout"
+    await eventually(lambda: not execute(postgres, BLOCKED), TIMEOUT)
+
+
+async def test_renewal_passes_a_crowd(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
+    await take(store, claim := new_claim())
+    await block(admin, *"0123456789")
+    crowd = asyncio.gather(*(take(store, new_claim(name)) for name in "0123456789"))
+    await eventually(lambda: execute(postgres, BLOCKED), TIMEOUT)
+    assert await store.renew(claim, timeout=TIMEOUT / 2)
+    await admin.execute("ROLLBACK")
+    await crowd
+
+
+async def test_hung_sessions_cost_one_timeout(store: PostgresStore, postgres: str) -> None:
+    claims = [new_claim(name) for name in "abc"]
+    await asyncio.gather(*(take(store, claim) for claim in claims))
+    with hanging(*sessions(postgres)):
+        with pytest.raises(StoreUnavailable):
+            await store.renew(claims[0], timeout=0.2)
+        assert await store.renew(claims[0], timeout=TIMEOUT)
+
+
+async def test_silent_server(shared_postgres: Postgres, postgres: str) -> None:
+    async with Proxy(shared_postgres, raw=True) as proxy:
+        store = PostgresStore(via(postgres, proxy.port))
+        await take(store, claim := new_claim())
+        proxy.black_hole()
+        for _ in range(2):  # in a query, and while connecting
+            with pytest.raises(StoreUnavailable, match="in time"):
+                await store.renew(claim, timeout=0.2)
+        await store.aclose()
+        proxy.heal(deliver=False)
+        assert await store.renew(claim, timeout=TIMEOUT)
+
+
+async def test_read_only(store: PostgresStore, postgres: str) -> None:
+    connects_anyway = PostgresStore(postgres, target_session_attrs="any")
+    for name, each in ("a", store), ("b", connects_anyway):
+        set_default(postgres, "default_transaction_read_only = on")
+        with pytest.raises(StoreUnavailable) as caught:
+            await take(each, new_claim(name))
+        assert caught.value.reason == "readonly"
+        set_default(postgres, "default_transaction_read_only = off")
+        await take(each, new_claim(name))
+
+
+async def test_listener_comes_back(store: PostgresStore, postgres: str) -> None:
+    listeners = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query ~ '^LISTEN'"
+    hints: list[float] = []
+    with store.watch_record("a", hints.append):
+        [(pid,)] = await eventually(lambda: execute(postgres, listeners), TIMEOUT)
+        await eventually(lambda: hints, TIMEOUT)
+        hints.clear()
+        execute(postgres, "SELECT pg_terminate_backend(%s)", pid)
+        await eventually(lambda: hints and execute(postgres, f"{listeners} AND pid <> {pid}"), TIMEOUT)
+        hints.clear()
+        await store.write_record("a", "b", expected=None, timeout=TIMEOUT)
+        await eventually(lambda: hints, TIMEOUT)
+
+
+def test_connections_end_with_their_loop(store: PostgresStore, postgres: str) -> None:
+    async def main() -> None:
+        await eventually(lambda: not sessions(postgres), TIMEOUT)
+        hinted = asyncio.Event()
+        async with Lease(store, "a", ttl=60):
+            with store.watch("a", lambda _: hinted.set()):
+                await hinted.wait()
+
+    for _ in range(2):
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize("shared", [1, 3])
+async def test_pgbouncer(postgres: str, shared: int) -> None:
+    tokens: list[int] = []
+
+    async def hold(store: PostgresStore) -> None:
+        async with FencedLock(store, "a", ttl=300) as term:
+            before = len(tokens)
+            await term.renew()
+            await asyncio.sleep(0.05)
+            assert len(tokens) == before
+            tokens.append(term.token)
+
+    with pgbouncer(postgres, shared) as url:
+        async with asyncio.timeout(TIMEOUT):
+            await asyncio.gather(*map(hold, [PostgresStore(url) for _ in range(3)] * 3))
+        assert tokens == sorted(set(tokens))
+        assert not execute(url, "SELECT name FROM pg_prepared_statements UNION SELECT pg_listening_channels()")
+        assert execute(url, "SHOW lock_timeout") == [("0",)]
