@@ -29,6 +29,7 @@ class _EachPermit:
         self._tried = 0  # the permit that we hold, or may hold, is the last that we tried
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        abandoned: list[float] = []
         for _ in self._ask_at:
             permit = self._permit(claim)
             if self._ask_at[permit] <= clock.now():
@@ -39,9 +40,13 @@ class _EachPermit:
                     return answer._replace(permit=permit)
                 if queue:
                     self._queued.add(permit)
-                if self._ask_at[permit] == asked_at:  # otherwise a hint has come meanwhile
+                if answer.abandoned:
+                    abandoned.append(answer.remaining)
+                elif self._ask_at[permit] == asked_at:  # otherwise a hint has come meanwhile
                     self._ask_at[permit] = clock.now() + min(answer.remaining, claim.ttl)
             self._tried += 1
+        if abandoned:
+            return Held(min(abandoned), abandoned=True)
         return Held(max(0.0, min(self._ask_at) - clock.now()))
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:

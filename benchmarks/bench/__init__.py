@@ -1,1 +1,1 @@
-"""The bench: aioelect beside what a user would pick instead, on one server in one run."""
+"""The benchmarks. Each case is a function that yields the rows of a table, and its docstring gives the method."""

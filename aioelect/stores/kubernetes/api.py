@@ -41,7 +41,7 @@ class Api:
                 return Lease(await client.get(coordination_v1.Lease, name, namespace=self._namespace))
             except ApiError as error:
                 if error.status.reason == "NotFound":
-                    return Lease.missing(name)
+                    return Lease.missing(name, self._namespace)
                 raise
 
     async def write(self, lease: Lease) -> Lease | None:
@@ -49,8 +49,8 @@ class Api:
         with self._client("update" if lease.exists else "create") as client:
             try:
                 if lease.exists:
-                    return Lease(await client.replace(lease.resource, namespace=self._namespace))
-                return Lease(await client.create(lease.resource, namespace=self._namespace))
+                    return Lease(await client.replace(lease.resource))
+                return Lease(await client.create(lease.resource))
             except ApiError as error:
                 if error.status.code == HTTPStatus.CONFLICT:
                     return None
@@ -66,7 +66,7 @@ class Api:
         with self._client("watch") as client:
             async for change, resource in client.watch(coordination_v1.Lease, namespace=self._namespace):
                 lease = Lease(resource)
-                on_change(Lease.missing(lease.name) if change == "DELETED" else lease)
+                on_change(Lease.missing(lease.name, self._namespace) if change == "DELETED" else lease)
 
     async def aclose(self) -> None:
         """Close the client of the running event loop."""

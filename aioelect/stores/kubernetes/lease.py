@@ -49,10 +49,10 @@ class Lease:
         self.record = self._annotation("record")
 
     @classmethod
-    def missing(cls, name: str) -> Self:
+    def missing(cls, name: str, namespace: str | None) -> Self:
         """Return a Lease that doesn't exist yet."""
         labels = {"app.kubernetes.io/managed-by": "aioelect"}
-        return cls(coordination_v1.Lease(metadata=ObjectMeta(name=name, labels=labels)))
+        return cls(coordination_v1.Lease(metadata=ObjectMeta(name=name, namespace=namespace, labels=labels)))
 
     @property
     def token(self) -> int:

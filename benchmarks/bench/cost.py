@@ -1,0 +1,124 @@
+"""What waiting and holding cost, and how that grows."""
+
+import asyncio
+import gc
+import mmap
+import time
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from redis.asyncio import Redis
+
+from aioelect import LeaseLost
+from bench.harness import Rows, in_processes
+from bench.libraries import HOST, LIBRARIES, TTL, MakeLock, connect
+from support.servers import Server
+
+
+def idle(quick: bool) -> Rows:
+    """An idle waiter.
+
+    The commands that it sends in four ttls of 5 s, while the lock stays held. Aim: about one each ttl.
+    """
+    ttl, seconds = (5, 0.5) if quick else (5, 20)
+    with ExitStack() as stack:
+        ports = {library: stack.enter_context(Server()).port for library in LIBRARIES}
+        counts = in_processes(*(partial(_count_commands, name, port, ttl, seconds) for name, port in ports.items()))
+    yield "library", "commands each ttl"
+    for library, count in zip(LIBRARIES, counts, strict=True):
+        yield library, f"{count * ttl / seconds:.1f}"
+
+
+async def _count_commands(library: str, port: int, ttl: int, seconds: float) -> int:
+    async def wait() -> None:
+        async with connect(library, port) as lock, lock("idle", ttl):
+            pass
+
+    count = 0
+    async with Redis(host=HOST, port=port, socket_timeout=None) as redis, connect(library, port) as lock:
+        async with lock("idle", ttl if library == "aioelect" else 1000):  # the rivals don't renew
+            holder = {client["addr"] for client in await redis.client_list()}
+            waiter = asyncio.create_task(wait())
+            await asyncio.sleep(0.5)
+            with suppress(TimeoutError):
+                async with redis.monitor() as monitor, asyncio.timeout(seconds):
+                    async for command in monitor.listen():
+                        count += command["client_type"] == "tcp" and f"{HOST}:{command['client_port']}" not in holder
+        await waiter
+    return count
+
+
+def held(quick: bool) -> Rows:
+    """Many held locks.
+
+    One process holds them for two ttls of 15 s. The memory includes the task that holds each. Aim: none lost, 6 KiB
+    each, and at most 25% of a core.
+    """
+    count, seconds = (100, 0.5) if quick else (10_000, 2 * TTL)
+    with Server() as server:
+        [(lost, memory, cpu)] = in_processes(partial(_hold, server.port, count, seconds))
+    yield "locks", "lost", "memory each", "share of a core"
+    yield f"{count:,}", str(lost), f"{memory / count / 1024:.1f} KiB", f"{cpu:.1%}"
+
+
+async def _hold(port: int, count: int, seconds: float) -> tuple[int, int, float]:
+    entered, done, lost = asyncio.Semaphore(0), asyncio.Semaphore(0), 0
+
+    async def hold(name: str) -> None:
+        nonlocal lost
+        try:
+            async with lock(name, TTL):
+                entered.release()
+                await done.acquire()
+        except LeaseLost:
+            lost += 1
+
+    async with connect("aioelect", port) as lock, asyncio.TaskGroup() as group:
+        await _take(lock, "warm-up")
+        before = _resident_bytes()
+        for n in range(count):
+            group.create_task(hold(f"name:{n}"))
+            await entered.acquire()
+        began = time.process_time()
+        await asyncio.sleep(seconds)
+        cpu, memory = (time.process_time() - began) / seconds, _resident_bytes() - before
+        for _ in range(count):
+            done.release()
+            await asyncio.sleep(0)
+    return lost, memory, cpu
+
+
+def _resident_bytes() -> int:
+    gc.collect()
+    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+
+def growth(quick: bool) -> Rows:
+    """Growth.
+
+    All tasks ask at once, and each takes and releases one lock; the table has the time for each lock. Aim: it doesn't
+    grow with the number of tasks.
+    """
+    sizes = [10, 100] if quick else [10, 100, 1000, 10_000]
+    yield "library", "names", *(f"{size:,} tasks" for size in sizes)
+    with Server() as server:
+        for library, one_name in ("aioelect", False), ("redis-py", False), ("aioelect", True):
+            crowds = [["hot" if one_name else f"name:{n}" for n in range(size)] for size in sizes]
+            times = [in_processes(partial(_time_each, library, server.port, names))[0] for names in crowds]
+            yield library, "one for all" if one_name else "one each", *(f"{1e6 * each:,.0f} µs" for each in times)
+
+
+async def _time_each(library: str, port: int, names: list[str]) -> float:
+    repeats = max(1, 500 // len(names))
+    async with connect(library, port, len(names)) as lock:
+        await asyncio.gather(*(_take(lock, name) for name in names[:100]))  # opens the connections
+        began = time.monotonic()
+        for _ in range(repeats):
+            await asyncio.gather(*(_take(lock, name) for name in names))
+        return (time.monotonic() - began) / repeats / len(names)
+
+
+async def _take(lock: MakeLock, name: str) -> None:
+    async with lock(name, TTL):
+        pass

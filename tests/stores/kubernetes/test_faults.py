@@ -1,0 +1,165 @@
+"""An API server that hangs, restarts or throttles, and requests that are lost or late."""
+
+import asyncio
+import json
+from collections.abc import Callable
+from contextlib import ExitStack, aclosing, closing
+from http.client import HTTPSConnection
+
+import httpx2
+import pytest
+
+from aioelect import FencedLock, LeaseLost, StoreUnavailable
+from aioelect.stores import Claim, Granted, KubernetesStore
+from support.kubernetes import Kubernetes
+from support.wait import eventually
+
+NewStore = Callable[..., KubernetesStore]
+
+
+class Network(httpx2.AsyncHTTPTransport):
+    """Makes the next write fail for its sender, and lets the test deliver it later. It can also outdate a watch."""
+
+    def __init__(self, kubernetes: Kubernetes) -> None:
+        super().__init__(verify=kubernetes.server.tls)
+        self.hold_next_write = False
+        self.outdate_next_watch = False
+        self.watches = 0
+
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        if self.hold_next_write and request.method != "GET":
+            self.hold_next_write, self._held = False, request
+            raise httpx2.ReadError("connection lost")
+        if "watch" in request.url.params:
+            self.watches += 1
+            if self.outdate_next_watch:
+                self.outdate_next_watch, request.url = False, request.url.copy_set_param("resourceVersion", "1")
+        return await super().handle_async_request(request)
+
+    async def deliver(self) -> bool:
+        async with aclosing(await super().handle_async_request(self._held)) as response:
+            return response.is_success
+
+
+@pytest.fixture
+def network(kubernetes: Kubernetes) -> Network:
+    return Network(kubernetes)
+
+
+@pytest.fixture
+def store(new_store: NewStore, network: Network) -> KubernetesStore:
+    return new_store(transport=network)
+
+
+@pytest.fixture(params=["create", "update"])
+async def unanswered(request: pytest.FixtureRequest, store: KubernetesStore, network: Network, claim: Claim) -> Claim:
+    """A claim whose acquisition has failed, while its write is still under way."""
+    if request.param == "update":
+        earlier = claim._replace(owner="0" * 32)
+        await store.acquire(earlier, queue=False, timeout=10)
+        await store.release(earlier, timeout=10)
+    network.hold_next_write = True
+    with pytest.raises(StoreUnavailable):
+        await store.acquire(claim, queue=False, timeout=10)
+    return claim
+
+
+async def test_lost_reply_is_no_refusal(store: KubernetesStore, network: Network, unanswered: Claim) -> None:
+    assert await network.deliver()
+    holder = await store.holder(unanswered.name, timeout=10)
+    assert holder and await store.acquire(unanswered, queue=False, timeout=10) == Granted(holder.token)
+
+
+@pytest.mark.parametrize("late", [False, True])
+async def test_undo(store: KubernetesStore, network: Network, unanswered: Claim, late: bool) -> None:
+    assert late or await network.deliver()
+    await store.release(unanswered, timeout=10)
+    assert not await network.deliver()
+    assert await store.holder(unanswered.name, timeout=10) is None
+
+
+async def test_undo_spares_another_holder(store: KubernetesStore, new_store: NewStore, unanswered: Claim) -> None:
+    async with FencedLock(new_store(), unanswered.name, ttl=100) as term:
+        assert not await store.release(unanswered, timeout=10)
+        await term.renew()
+
+
+async def test_after_an_unanswered_renewal(store: KubernetesStore, network: Network, claim: Claim) -> None:
+    await store.acquire(claim, queue=False, timeout=10)
+    for request in store.renew, store.release:
+        network.hold_next_write = True
+        with pytest.raises(StoreUnavailable):
+            await store.renew(claim, timeout=10)
+        assert await network.deliver()
+        assert await request(claim, timeout=10)
+    assert await store.holder(claim.name, timeout=10) is None
+
+
+async def test_late_release(store: KubernetesStore, new_store: NewStore, network: Network, claim: Claim) -> None:
+    await store.acquire(claim, queue=False, timeout=10)
+    network.hold_next_write = True
+    with pytest.raises(StoreUnavailable):
+        await store.release(claim, timeout=10)
+    assert await store.release(claim, timeout=10)
+    async with FencedLock(new_store(), claim.name, ttl=100):
+        assert not await network.deliver()
+
+
+async def test_frozen_server(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    with pytest.raises(LeaseLost) as caught:
+        async with FencedLock(store, "a", ttl=3) as old:
+            kubernetes.server.pause()
+            await asyncio.sleep(10)
+            pytest.fail("the work wasn't cancelled")
+    assert caught.value.reason == "expired"
+    with pytest.raises(StoreUnavailable, match=r"within 0\.5 s"):
+        await store.holder("a", timeout=0.5)
+    kubernetes.server.resume()
+    async with FencedLock(store, "a", wait=30) as new:
+        assert new.token > old.token
+
+
+@pytest.mark.timeout(240)
+async def test_restart_and_outdated_watch(own_kubernetes: Kubernetes, claim: Claim) -> None:
+    network, hints = Network(own_kubernetes), list[float]()
+    async with aclosing(KubernetesStore(lambda: own_kubernetes.client(transport=network))) as store:
+        await store.acquire(claim, queue=False, timeout=10)
+        with store.watch(claim.name, hints.append):
+            await eventually(lambda: len(hints) == 2, timeout=20)
+            own_kubernetes.server.kill()
+            with pytest.raises(StoreUnavailable):
+                await store.renew(claim, timeout=10)
+            own_kubernetes.server.start()
+            network.outdate_next_watch, network.watches = True, 0  # the server answers "410 Gone"
+            await eventually(lambda: network.watches >= 2, timeout=20)
+            assert await store.renew(claim, timeout=10)
+            hints.clear()
+            assert await store.release(claim, timeout=10)
+            await eventually(lambda: hints, timeout=20)
+
+
+async def test_throttling(kubernetes: Kubernetes, store: KubernetesStore, caplog: pytest.LogCaptureFixture) -> None:
+    name, everything = kubernetes.namespace, ["*"]
+    rule = {
+        "subjects": [{"kind": "ServiceAccount", "serviceAccount": {"name": "app", "namespace": name}}],
+        "resourceRules": [dict.fromkeys(["verbs", "apiGroups", "resources", "namespaces"], everything)],
+    }
+    no_seats = {"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}}
+    for kind, spec in [
+        ("PriorityLevelConfiguration", {"type": "Limited", "limited": no_seats}),
+        ("FlowSchema", {"priorityLevelConfiguration": {"name": name}, "rules": [rule]}),
+    ]:
+        body = {"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        kubernetes.kubectl("create", "--validate=false", "--filename=-", stdin=json.dumps(body))
+
+    with ExitStack() as connections:
+        # The server always allows one request at a time, so send one whose body never comes.
+        server, path = kubernetes.server, f"/apis/coordination.k8s.io/v1/namespaces/{name}/leases"
+        headers = {"Authorization": f"Bearer {kubernetes.token}", "Content-Length": "1"}
+        while server.get(path, kubernetes.token).status_code != 429:
+            stalled = connections.enter_context(closing(HTTPSConnection("127.0.0.1", server.port, context=server.tls)))
+            stalled.request("POST", path, headers=headers)
+            await asyncio.sleep(0.2)
+        waiter = asyncio.create_task(FencedLock(store, "a", ttl=100).acquire())
+        await eventually(lambda: "(429" in caplog.text, timeout=20)
+    assert await (await waiter).release()

@@ -1,0 +1,238 @@
+"""What is special about Leases. The contract suite has the rest."""
+
+import asyncio
+import json
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+from lightkube import AsyncClient, KubeConfig
+
+from aioelect import ConfigurationError, FencedLock, Lease, LeaseLost, NotAcquired, Scheduler, Semaphore, StoreRejected
+from aioelect.scheduler import Run
+from aioelect.stores import Claim, Granted, Held, KubernetesStore
+from support.kubernetes import MANIFESTS, Kubernetes
+from support.proxy import Proxy
+from support.wait import eventually
+
+NewStore = Callable[..., KubernetesStore]
+
+
+def create_lease(kubernetes: Kubernetes, name: str, *, duration: int, year: int) -> None:
+    at = f"{year}-01-01T00:00:00.000000Z"
+    spec = {"holderIdentity": "other", "leaseDurationSeconds": duration, "acquireTime": at, "renewTime": at}
+    lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": spec}
+    kubernetes.kubectl("create", "--validate=false", "--filename=-", stdin=json.dumps(lease))
+
+
+def methods(proxy: Proxy) -> list[bytes]:
+    return [chunk.args[0].split()[0] for chunk in proxy.commands if b" HTTP/1.1" in chunk.args[0]]
+
+
+def test_bad_arguments() -> None:
+    with pytest.raises(ConfigurationError, match=r"ttl=0\.5.*at least 1 s"):
+        Lease(KubernetesStore(), "a", ttl=0.5)
+    with pytest.raises(ConfigurationError, match="namespace="):
+        KubernetesStore(namespace="*")
+    with pytest.raises(ConfigurationError, match="lambda"):
+        KubernetesStore("https://cluster")  # type: ignore[arg-type]
+
+
+async def test_broken_kubeconfig(tmp_path: Path) -> None:
+    path = tmp_path / "config"
+    lock = FencedLock(KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(path))), "a")
+    with pytest.raises(StoreRejected, match=r"not found.*KUBECONFIG"):
+        await lock.acquire()
+    path.write_text("token: hunter2: [")
+    with pytest.raises(StoreRejected) as caught:
+        await lock.acquire()
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_kubeconfig_in_successive_loops(kubernetes: Kubernetes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
+    lock = FencedLock(KubernetesStore(), "a")
+
+    async def token() -> int:
+        async with lock as term:
+            return term.token
+
+    assert asyncio.run(token()) < asyncio.run(token())
+
+
+async def test_pod_with_rotated_token(kubernetes: Kubernetes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(kubernetes.server.port))
+    (tmp_path / "ca.crt").symlink_to(kubernetes.server.folder / "ca.crt")
+    (tmp_path / "namespace").write_text(kubernetes.namespace)
+    (tmp_path / "token").write_text(kubernetes.token)
+    store = KubernetesStore(lambda: AsyncClient(KubeConfig.from_env(service_account=tmp_path)))
+    async with aclosing(store), FencedLock(store, "a", ttl=100) as term:
+        kubernetes.kubectl("delete", "serviceaccount", "app")
+        kubernetes.kubectl("create", "serviceaccount", "app")
+        await eventually(lambda: kubernetes.server.get("/api", kubernetes.token).status_code == 401, timeout=30)
+        with pytest.raises(StoreRejected, match="check the token"):
+            await term.renew()
+        (tmp_path / "token").write_text(kubernetes.kubectl("create", "token", "app"))
+        await term.renew()
+
+
+async def test_unknown_namespace(kubernetes: Kubernetes) -> None:
+    config = KubeConfig.from_file(kubernetes.server.admin_kubeconfig)
+    async with aclosing(KubernetesStore(lambda: AsyncClient(config), namespace="typo")) as store:
+        with pytest.raises(StoreRejected, match='namespaces "typo" not found'):
+            await FencedLock(store, "a").acquire()
+
+
+async def test_untrusted_certificate(kubernetes: Kubernetes) -> None:
+    config = KubeConfig.from_file(kubernetes.kubeconfig)
+    config.clusters["test"].certificate_auth = None
+    async with aclosing(KubernetesStore(lambda: AsyncClient(config))) as store:
+        with pytest.raises(StoreRejected, match="certificate-authority"):
+            await FencedLock(store, "a").acquire()
+
+
+@pytest.mark.parametrize("verb", ["get", "create", "update", "list"])
+async def test_missing_verb(kubernetes: Kubernetes, store: KubernetesStore, verb: str) -> None:
+    kubernetes.allow(verb, allowed=False)
+    with pytest.raises(StoreRejected, match=f"the verb '{verb}'"):
+        async with FencedLock(store, "a", ttl=100) as term:
+            await term.renew()
+        await store.names(timeout=10)
+
+
+async def test_polls_without_watch(
+    kubernetes: Kubernetes, new_store: NewStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    kubernetes.allow("watch", allowed=False)
+    hints: list[float] = []
+    with new_store().watch("a", hints.append):
+        await eventually(lambda: len(hints) >= 3, timeout=30)
+    assert caplog.text.count("the verb 'watch'") == 1
+
+
+def test_deployment_is_valid(kubernetes: Kubernetes) -> None:
+    kubernetes.kubectl("apply", "--validate=strict", f"--filename={MANIFESTS}")
+
+
+async def test_kubectl_shows_the_holder(kubernetes: Kubernetes, store: KubernetesStore, claim: Claim) -> None:
+    await store.acquire(claim, queue=False, timeout=10)
+    assert " pod-1_" in kubernetes.kubectl("get", "lease", claim.name)
+    assert claim.owner not in kubernetes.kubectl("get", "lease", "--output=json")
+
+
+async def test_names_never_collide(kubernetes: Kubernetes, store: KubernetesStore, claim: Claim) -> None:
+    kubernetes.allow("list")
+    names = ["a:b", "a-b", "A", "é", "-", "a..b", "a" * 200, "A" * 200]
+    for name in names:
+        await store.acquire(claim._replace(name=name), queue=False, timeout=10)
+    mapped = set(kubernetes.kubectl("get", "lease", "--output=jsonpath={.items[*].metadata.name}").split()) - {*names}
+    for name in mapped:
+        await store.acquire(claim._replace(name=name), queue=False, timeout=10)
+    assert len(mapped) == 6
+    assert set(await store.names(timeout=10)) == {*names, *mapped}
+
+
+async def test_deleted_lease(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    with pytest.raises(LeaseLost):
+        async with FencedLock(store, "a", ttl=100) as old:
+            kubernetes.kubectl("delete", "lease", "a")
+            await old.renew()
+    assert not kubernetes.spec("a")
+    async with FencedLock(store, "a") as new:
+        assert new.token > old.token
+
+
+async def test_edited_lease(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    async with FencedLock(store, "a", ttl=100) as term:
+        kubernetes.kubectl("annotate", "lease", "a", "team=shop")
+        await term.renew()
+        assert (holder := await store.holder("a", timeout=10)) and holder.token == term.token
+    assert "team: shop" in kubernetes.kubectl("get", "lease", "a", "--output=yaml")
+
+
+async def test_one_request_to_renew_or_release(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
+    store = new_store(via=proxy)
+    await store.acquire(claim, queue=False, timeout=10)
+    assert await store.renew(claim, timeout=10) and await store.renew(claim, timeout=10)
+    assert await store.release(claim, timeout=10)
+    assert methods(proxy) == [b"GET", b"POST", b"PUT", b"PUT", b"PUT"]
+
+
+async def test_acquire_stays_behind_release(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
+    store = new_store(via=proxy)
+    await store.acquire(claim, queue=False, timeout=10)
+    proxy.request().delay(0.3)
+    _, answer = await asyncio.gather(
+        store.release(claim, again=True, timeout=10),
+        store.acquire(claim._replace(owner="0" * 32), queue=True, timeout=10),
+    )
+    assert isinstance(answer, Granted)
+
+
+async def test_renewals_wake_nobody(store: KubernetesStore, claim: Claim) -> None:
+    hints: list[float] = []
+    later: list[float] = []
+    await store.acquire(claim, queue=False, timeout=10)
+    with store.watch(claim.name, hints.append), store.watch_record("later", later.append):
+        await eventually(lambda: len(hints) == 2, timeout=20)  # when it subscribes, and when the watch is open
+        await store.renew(claim, timeout=10)
+        await store.write_record("later", "", expected=None, timeout=10)
+        await eventually(lambda: len(later) == 2, timeout=20)
+    assert len(hints) == 2
+
+
+@pytest.mark.parametrize("year", [2001, 2999])
+async def test_waits_for_the_holders_duration(kubernetes: Kubernetes, store: KubernetesStore, year: int) -> None:
+    create_lease(kubernetes, "a", duration=4, year=year)
+    began = time.monotonic()
+    term = await FencedLock(store, "a", ttl=2, wait=30).acquire()
+    assert time.monotonic() - began >= 4
+    await term.release()
+
+
+async def test_renewal_restarts_the_count(new_store: NewStore, claim: Claim, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even if the holder's wall clock stands still."""
+    monkeypatch.setattr(time, "time", lambda: 1e9)
+    ours, theirs, claim = new_store(), new_store(), claim._replace(ttl=1)
+    await ours.acquire(claim, queue=False, timeout=10)
+    assert await theirs.holder(claim.name, timeout=10)
+    await asyncio.sleep(2.1)
+    assert await ours.renew(claim, timeout=10)
+    assert isinstance(await theirs.acquire(claim._replace(owner="0" * 32), queue=False, timeout=10), Held)
+
+
+async def test_one_try_refuses_a_live_holder(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    create_lease(kubernetes, "a", duration=1000, year=2001)
+    with pytest.raises(NotAcquired, match="held by other"):
+        await FencedLock(store, "a", ttl=100, wait=0).acquire()
+
+
+async def test_one_try_gets_an_abandoned_lease(new_store: NewStore, claim: Claim) -> None:
+    for name in "lock", "semaphore#0":
+        await new_store().acquire(claim._replace(name=name, ttl=1), queue=False, timeout=10)
+    await asyncio.sleep(2.1)
+    for lock in (
+        FencedLock(new_store(), "lock", ttl=100, wait=0),
+        Semaphore(new_store(), "semaphore", 1, ttl=100, wait=0),
+    ):
+        began = time.monotonic()
+        async with lock:
+            assert time.monotonic() - began >= 2  # it hasn't trusted the wall clock
+
+
+async def test_scheduler(new_store: NewStore) -> None:
+    runs: list[object] = []
+
+    async def tick(run: Run) -> None:
+        runs.append(run.due)
+
+    a, b = (Scheduler(new_store(), "shop", ttl=30) for _ in range(2))
+    for scheduler in a, b:
+        scheduler.job(1)(tick)
+    async with a.running(), b.running():
+        await eventually(lambda: len(runs) >= 3, timeout=30)
+    assert len(set(runs)) == len(runs)
