@@ -1,77 +1,78 @@
 """redis-py's own lock, made safer by one argument: `redis.lock(..., lock_class=Lock)`.
 
-It has the same key and value in Redis as redis-py's `Lock`. So during a deploy, old copies of a service that still use
-redis-py's lock and new copies that use this one exclude each other.
+Both classes use the same key and value, so old and new instances exclude each other during a deploy.
 """
 
-from __future__ import annotations
-
-import copy
-import logging
+import asyncio
+import dataclasses
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Self, TypeVar, cast
-from weakref import WeakKeyDictionary
+from typing import Literal, Self
+from weakref import WeakValueDictionary
 
+from redis import exceptions
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
-from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import LockError, LockNotOwnedError, ResponseError
 
-from aioelect._claim.renewing import Renewals
-from aioelect._claim.session import Session
-from aioelect._claim.term import Term
-from aioelect._errors import AioelectError, LeaseLost, NotAcquired, StoreRejected, StoreUnavailable
-from aioelect._lock import BaseLock
-from aioelect._stores.opening import origin_of
-from aioelect._stores.redispy import RedisPyStore, with_token
-from aioelect.facts import ReleaseOutcome
-from aioelect.store import Claim
+from aioelect._arguments import make_settings
+from aioelect._core import checks
+from aioelect._core.acquire import acquire
+from aioelect._core.blocks import Blocks
+from aioelect._core.log import logger
+from aioelect._core.term import LockTerm
+from aioelect._term import Term
+from aioelect.errors import AioelectError, LeaseLost, NotAcquired, NotHeld, StoreRejected, StoreUnavailable
+from aioelect.stores.redis import store_for
+from aioelect.stores.redis.redispy import RedisPyStore
 
 __all__ = ["Lock", "LockHeld", "LockLost", "LockRejected", "LockUnreachable"]
 
-E = TypeVar("E", bound=AioelectError)
+
+class LockHeld(NotAcquired, exceptions.LockError):
+    """Somebody else had the lock for the whole `blocking_timeout`."""
 
 
-class LockHeld(NotAcquired, LockError):
-    """Somebody else has the lock, and `blocking_timeout` is over."""
+class LockLost(LeaseLost, exceptions.LockNotOwnedError):
+    """The lock was lost, or has already been released."""
 
 
-class LockLost(LeaseLost, LockNotOwnedError):
-    """The lock was lost, or released already."""
+class LockRejected(StoreRejected, exceptions.ResponseError):
+    """Redis refuses, for example because the user lacks a permission."""
 
 
-class LockRejected(StoreRejected, ResponseError):
-    """Redis refused, for example because its memory is full."""
+class LockUnreachable(StoreUnavailable, exceptions.ConnectionError):
+    """Redis is down, slow or full."""
 
 
-class LockUnreachable(StoreUnavailable, RedisConnectionError):
-    """Redis gave no usable answer in time."""
+_ERRORS: dict[type[AioelectError], type[AioelectError]] = {
+    NotAcquired: LockHeld,
+    LeaseLost: LockLost,
+    StoreRejected: LockRejected,
+    StoreUnavailable: LockUnreachable,
+}
+
+_block_stores: WeakValueDictionary[object, RedisPyStore] = WeakValueDictionary()  # shared, so blocks queue locally
 
 
-class Lock(BaseLock, RedisPyLock):
-    """For `redis.lock(name, timeout=10, lock_class=Lock)`, with the calls, answers and errors of redis-py's Lock.
-
-    What changes: the lock is renewed while you hold it, so `timeout` is how long it outlives a crash. If the lock is
-    lost, your block is cancelled. A release wakes the copies that wait. `lock.term` has the fencing token.
+class Lock(RedisPyLock):
+    """redis-py's Lock, but renewed while you hold it, and with a fencing token. A loss cancels its block.
 
     Args:
         redis, name, blocking, blocking_timeout, thread_local, raise_on_release_error: as for redis-py's Lock.
-        timeout: lifetime in Redis, seconds, at least 0.1; renewed in the background. None or 0: 15 s, renewed.
-        sleep: seconds between two tries while a copy with redis-py's own Lock has it.
-        renew: False: `timeout` is the longest time that the lock is held, as with redis-py's Lock. Pass
+        timeout: how long the lock outlives a crash, 0.1 s to 24 h. None or 0 means 15 s, always renewed.
+        sleep: seconds between two tries while redis-py's own class holds the lock.
+        renew: with False, the lock ends after `timeout` and cancels nothing, as in redis-py. Pass
             `lock_class=functools.partial(Lock, renew=False)`.
 
     Raises:
-        LockError: `async with` did not get the lock in `blocking_timeout` seconds.
-        LockNotOwnedError: the lock was lost while it was held. It comes out of the block, or out of `release()`.
+        ConfigurationError: an argument is refused.
 
     Examples:
-        >>> async with redis.lock("stock", timeout=10, blocking_timeout=5, lock_class=Lock) as lock:  # doctest: +SKIP
-        ...     await write(token=lock.term.token)
+        >>> async with redis.lock("stock", timeout=10, blocking_timeout=5, lock_class=Lock) as lock:
+        ...     print(lock.term.token > 0)
+        True
     """
-
-    _depth = 2
-    _session: _Session
 
     def __init__(
         self,
@@ -86,14 +87,24 @@ class Lock(BaseLock, RedisPyLock):
         *,
         renew: bool = True,
     ) -> None:
-        RedisPyLock.__init__(self, redis, name, timeout, sleep, blocking, blocking_timeout, thread_local)
-        self.raise_on_release_error = raise_on_release_error
-        self.term: Term | None = None
-        """The present term, or the last one. It has the token, `check()` and `is_leader`."""
-        self._terms: dict[bytes, Term] = {}
+        super().__init__(redis, name, timeout, sleep, blocking, blocking_timeout, thread_local)
+        self.raise_on_release_error = raise_on_release_error  # redis-py 5 doesn't have it
+        ttl = checks.seconds("timeout", timeout or 15.0, least=0.1, most=86400)
+        defaults = make_settings(redis, "any", "lock", ttl=ttl, identity=None, prefix=None, tokens=None, listeners=None)
         key = name if isinstance(name, str) else bytes(name).decode()
-        session = _session_for(redis, key, timeout or None, sleep, renew=renew or not timeout)
-        BaseLock.__init__(self, session, blocking_timeout if blocking else 0.0)
+        self._connections = store_for(redis, "aioelect").connections
+        self._store = _block_stores.setdefault((self._connections, sleep), RedisPyStore(self._connections, sleep))
+        self._settings = dataclasses.replace(defaults, store=self._store, name=key)  # any key is a valid name here
+        self._blocks = Blocks(self._settings)
+        self._renew = renew or not timeout
+        self._hold: _Hold | None = None
+
+    @property
+    def term(self) -> Term:
+        """The current or last term, with the fencing token. Before the first, this raises `NotHeld`."""
+        if self._hold is None:
+            raise NotHeld(f"{self._settings.name!r} hasn't been acquired yet", name=self._settings.name)
+        return self._hold.term
 
     async def acquire(
         self,
@@ -103,110 +114,122 @@ class Lock(BaseLock, RedisPyLock):
         *,
         sleep: float | None = None,
     ) -> bool:
-        """Take the lock, as redis-py's Lock does: True if you have it, False if you didn't get it in time.
+        """Take the lock, and return whether you got it in time.
 
-        It is renewed until `release()`, or until this object is gone. A cancelled call leaves no lock behind, or at
-        worst one that ends with its ttl.
+        It is renewed until you call `release()` or drop this object. A call that fails or is cancelled leaves no lock
+        behind, or at worst one that expires after `timeout`.
+
+        Raises:
+            LockUnreachable, LockRejected: Redis didn't answer, or refused.
         """
-        session, wait = self._session, self.blocking_timeout if blocking_timeout is None else blocking_timeout
-        if sleep is not None and sleep != self.sleep:
-            session = _session_for(self.redis, session.name, self.timeout or None, sleep, renew=session.renew)
-        if token is not None:
-            session = copy.copy(session)
-            session.owner = token if isinstance(token, str) else token.decode()
+        # Anybody who knows the value may release or extend such a lock. So it gets a store of its own, which keeps it
+        # out of the local queue, and its key outlives the term.
+        value = None if token is None else bytes(self.redis.get_encoder().encode(token))  # type: ignore[no-untyped-call,unused-ignore]
+        store = RedisPyStore(self._connections, self.sleep if sleep is None else sleep, value)
+        settings = dataclasses.replace(self._settings, store=store)
         try:
-            term = await session.take(wait if (self.blocking if blocking is None else blocking) else 0.0)
-        except NotAcquired:
+            with self._translating():
+                term = await acquire(settings, self._wait(blocking, blocking_timeout))
+        except LockHeld:
             return False
-        except StoreUnavailable as error:
-            raise self._as(LockUnreachable, error) from error
-        except StoreRejected as error:
-            raise self._as(LockRejected, error) from error
-        self._keep(term._ensure_keeper().renew_while_referenced(in_block=False) if session.renew else term)
+        store.detached = True
+        if not self._renew:
+            term.stop_renewing()
+        self._begin(term, store)
         return True
 
     async def do_release(self, expected_token: bytes) -> None:
-        """Do the work of `release()`. A token that this object didn't win is released as redis-py does it."""
-        if expected_token not in self._terms:
-            await super().do_release(expected_token)
-            return
-        outcome = await self._terms[expected_token].release()
-        del self._terms[expected_token]
-        if outcome is ReleaseOutcome.ALREADY_LOST:
-            raise self._as(LockLost, LeaseLost("Cannot release a lock that's no longer owned", reason="lost"))
-
-    async def __aenter__(self) -> Self:  # type: ignore[override]
-        """Take the lock, or raise LockError."""
+        """Do the work of `release()`, as `Term.release()` does. A key without a term is left to redis-py."""
+        if (hold := self._hold) and hold.value == expected_token:
+            if not hold.term.stopping:
+                hold.store.detached = False
+            released = await hold.term.release()
+            if not hold.store.detached:
+                if not released:
+                    self._raise_not_owned()
+                return
         try:
-            self._keep(await BaseLock.__aenter__(self))
-        except NotAcquired as error:
-            raise self._as(LockHeld, error) from error
-        except StoreUnavailable as error:
-            raise self._as(LockUnreachable, error) from error
-        except StoreRejected as error:
-            raise self._as(LockRejected, error) from error
+            await super().do_release(expected_token)
+        except exceptions.LockNotOwnedError:
+            self._raise_not_owned()
+
+    async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
+        """Do the work of `extend()`. The key must not expire before a valid term does."""
+        least = self._settings.ttl if replace_ttl else 0
+        if additional_time < least and self._hold and self._hold.term.is_valid:
+            if self._renew:
+                additional_time = least
+            else:
+                self._hold.term.resign()
+        await super().do_extend(additional_time, replace_ttl)
+        return True
+
+    async def __aenter__(self) -> Self:
+        """Take the lock as `acquire()` does, or raise `LockHeld`."""
+        with self._translating():
+            if self._renew:
+                self._begin(await self._blocks.enter(self._wait(None, None)), self._store)
+            elif not await self.acquire():
+                raise NotAcquired(f"{self._settings.name!r} is held by somebody else", name=self._settings.name)
         return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        """Release the lock."""
-        token, self.local.token = self.local.token, None
-        self._terms.pop(token, None)
+        """Release the lock, or raise `LockLost`. Your own errors and cancellations come out unchanged."""
+        value, self.local.token = self.local.token, None
         try:
-            handled = await BaseLock.__aexit__(self, exc_type, exc, traceback)
-            if token is None and exc is None:
-                message = "Cannot release a lock that's not owned or is already unlocked"
-                raise self._as(LockLost, LeaseLost(message, reason="lost"))
-        except (LeaseLost, LockError) as error:
-            if self.raise_on_release_error or exc is not None:  # the block was cancelled, so the caller has to know
-                raise error if isinstance(error, LockLost) else self._as(LockLost, error) from error
-            said = "%s: the lock was lost, or released already, when its block ended"
-            logging.getLogger("aioelect").warning(said, self._session.name)
-            return True
-        return handled
+            with self._translating():
+                if self._renew and await self._blocks.exit(exc):
+                    return True
+            if value is None:
+                self._raise_not_owned()
+            if not self._renew:
+                await self.do_release(value)
+        except LockLost as error:
+            interrupted = self._renew and value is not None and exc is not None  # its work is only half done
+            if interrupted or (self.raise_on_release_error and exc is None):
+                raise
+            logger.warning("%s", error)
+        return False
 
-    def _keep(self, term: Term) -> None:
-        self.term, self.local.token = term, term._claim.owner.encode()
-        self._terms[self.local.token] = term
+    def _wait(self, blocking: bool | None, timeout: float | None) -> float | None:
+        if not (self.blocking if blocking is None else blocking):
+            return 0.0
+        return self.blocking_timeout if timeout is None else timeout
 
-    def _as(self, kind: type[E], error: Exception) -> E:
-        """Return an error of a class that users of redis-py's Lock catch, with all attributes of `error`."""
-        found = kind(str(error))
-        vars(found).update(vars(error), name=self._session.name, lock_name=self._session.name)
-        return found
+    def _begin(self, term: LockTerm, store: RedisPyStore) -> None:
+        self._hold = _Hold(term, store)
+        self.local.token = self._hold.value
 
+    def _raise_not_owned(self) -> None:
+        name = self._settings.name
+        with self._translating():
+            raise LeaseLost(f"Cannot release {name!r}: it is no longer owned", name=name, reason="taken")
 
-class _Session(Session):
-    """A session whose claims look like those of redis-py's Lock.
-
-    The name is the whole key. The owner value is a token as redis-py makes it, a UUID of version 4, or the caller's.
-    """
-
-    check = staticmethod(str)
-    renew = True
-    owner: str | None = None
-
-    def renewals(self, *, auto_renew: bool) -> Renewals:
-        """Return what renews the terms. With `renew=False`, nothing renews them in the background."""
-        return super().renewals(auto_renew=auto_renew and self.renew)
-
-    def claim(self) -> Claim:
-        """Make a new claim."""
-        return with_token(super().claim(), self.owner)
-
-
-# By client and settings, since most programs make a new lock object for each use.
-_sessions: WeakKeyDictionary[object, dict[tuple[object, ...], _Session]] = WeakKeyDictionary()
+    @contextmanager
+    def _translating(self) -> Iterator[None]:
+        """Turn our errors into those that users of either library catch."""
+        try:
+            yield
+        except AioelectError as error:
+            if type(error) not in _ERRORS:
+                raise
+            translated = _ERRORS[type(error)](str(error))
+            vars(translated).update(vars(error), lock_name=self.name)
+            raise translated from error.__cause__
 
 
-def _session_for(redis: object, name: str, ttl: float | None, sleep: float, *, renew: bool) -> _Session:
-    """Return the session for a name. Locks of one client with the same settings share its store and timing."""
-    tagged = name.partition("{")[2].find("}") > 0
-    known = _sessions.setdefault(redis, {})
-    first = known.get((ttl, sleep, renew, tagged))
-    if first is None:
-        store = RedisPyStore(*origin_of(redis), sleep, tagged=tagged)
-        first = known[ttl, sleep, renew, tagged] = _Session(store, name, ttl=15.0 if ttl is None else ttl)
-        first.renew = renew
-    return cast(_Session, first.named(name))
+class _Hold:
+    """A term that is renewed only while its `Lock` lives. Users of redis-py count on a forgotten lock to expire."""
+
+    def __init__(self, term: LockTerm, store: RedisPyStore) -> None:
+        self.term = term
+        self.store = store
+        self.value = store.value(term.claim)
+        self._loop = asyncio.get_running_loop()
+
+    def __del__(self) -> None:
+        if self.store.detached:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self.term.stop_renewing)

@@ -17,6 +17,7 @@ from aioelect._core.store import (
 )
 from aioelect.stores.memory import MemoryStore
 from aioelect.stores.redis import RedisStore
+from aioelect.stores.redis.quorum import QuorumStore
 
 __all__ = [
     "AdvisoryStore",
@@ -32,6 +33,7 @@ __all__ = [
     "MemoryStore",
     "PermitStore",
     "PostgresStore",
+    "QuorumStore",
     "RecordStore",
     "RedisStore",
     "Store",

@@ -7,7 +7,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aioelect import Elector, FencedLock, Lease, Partitions, Semaphore, stores
+from aioelect import Elector, FencedLock, Lease, Partitions, Run, Scheduler, Semaphore, stores
+from aioelect.scheduler import JobStatus, LastRun
 from aioelect.stores import Claim, Granted, Held, ListingStore, RecordStore, Store
 from aioelect.testing import Faults
 from support.programs import REDIS_VERSIONS
@@ -18,7 +19,7 @@ LONG = 30  # a ttl that no test waits for
 SHORT = 2
 
 WITH_RECORDS = ["memory", "redis", *REDIS_VERSIONS, "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
-EXPIRING = [*WITH_RECORDS]
+EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
 
 NewStore = Callable[[], Store]
@@ -49,6 +50,11 @@ def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
             kubernetes = fixture("kubernetes")
             kubernetes.allow("list")
             return lambda: stores.KubernetesStore(kubernetes.client)
+        case "quorum":
+            voters = [fixture("make_server")() for _ in range(3)]
+            for voter in voters:  # as commission() does
+                voter.call("HSET", "aioelect:quorum", "run", voter.info()["run_id"], "since", 0)
+            return lambda: stores.QuorumStore([voter.client() for voter in voters], longest_ttl=LONG)
         case "sentinel" | "cluster":
             servers = fixture(f"shared_{kind}")
         case _:
@@ -230,3 +236,38 @@ async def test_partitions(new_store: NewStore, name: str) -> None:
         async with b.running(lambda _: asyncio.Event().wait()):
             await eventually(lambda: len(a.held) == len(b.held) == 2, timeout=LONG / 2)
         await eventually(lambda: len(a.held) == 4, timeout=LONG / 2)
+
+
+@on(WITH_RECORDS)
+async def test_scheduler(new_store: NewStore, name: str) -> None:
+    ticks: list[float] = []
+
+    async def tick(run: Run) -> None:
+        ticks.append(run.due.timestamp())
+
+    async def fail() -> None:
+        raise ValueError("no paper ä")
+
+    async with AsyncExitStack() as stack:
+        for _ in range(2):
+            scheduler = Scheduler(new_store(), name, ttl=LONG)
+            scheduler.job(0.25, missed="catch_up")(tick)
+            scheduler.job(3e8, retries=1, retry_pause=0)(fail)
+            await stack.enter_async_context(scheduler.running())
+        outsider = Scheduler(new_store(), name, ttl=LONG)
+
+        async def status() -> JobStatus:
+            return (await outsider.status()).get("fail", JobStatus())
+
+        async def is_known() -> bool:
+            return (await status()).next_run is not None
+
+        async def last_run() -> LastRun | None:
+            return (await status()).last_run
+
+        await eventually(is_known, LONG)
+        await outsider.request_run("fail")
+        run = await eventually(last_run, LONG)
+        await eventually(lambda: len(ticks) >= 4, LONG)
+    assert (run.outcome, run.attempts, run.error) == ("failed", 2, "ValueError: no paper ä")
+    assert ticks == [ticks[0] + 0.25 * n for n in range(len(ticks))]

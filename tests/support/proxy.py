@@ -178,6 +178,7 @@ class _Connection:
             await self._pass()
             if direction == "request" and command is not None and not self.proxy.raw:
                 self._waiting.append(_Waiting(command, self._answers(command)))
+            raw = self.proxy.rewrite(raw)
             size = 1 if pause else len(raw)
             for start in range(0, len(raw), size):
                 writer.write(raw[start : start + size])
@@ -262,6 +263,8 @@ class Proxy:
         self.commands: list[Command] = []
         """Every command seen, in order: for counting round trips."""
         self.rules: list[Rule] = []
+        self.rewrite: Callable[[bytes], bytes] = bytes
+        """Changes what is passed on, such as the addresses in a reply."""
         self.errors: list[Exception] = []
         self.accepted = 0
         """Connections accepted so far: the number of the next one."""

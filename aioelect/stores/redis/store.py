@@ -52,6 +52,11 @@ class RedisStore:
     def __repr__(self) -> str:
         return f"<RedisStore prefix={self._layout.prefix!r}>"
 
+    @property
+    def connections(self) -> Connections:
+        """For other parts of aioelect that talk to the same servers. Not a stable interface."""
+        return self._connections
+
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""
         return await self._locks.acquire(claim, 0, queue=queue, timeout=timeout)

@@ -1,0 +1,27 @@
+-- A lock as redis-py keeps it: the key is the name, and its value is redis-py's token.
+--
+-- fence  hash: the fencing `token`, and the `owner` that has won it. It is left out while a cluster moves the slot.
+local lock, fence = unpack(KEYS)
+local request, value, chosen, owner, ttl, fence_ttl, highest_seen, channel, mark = unpack(ARGV)
+
+-- If the user has chosen the value, another caller may have chosen the same.
+local found = redis.call('GET', lock)
+local ours = found == value and (chosen == '0' or redis.call('HGET', fence, 'owner') == owner)
+
+if request == 'acquire' then
+  if found and not ours then return {redis.call('PTTL', lock), string.sub(found, 1, #mark) == mark and 1 or 0} end
+  local time, last = redis.call('TIME'), redis.call('HGET', fence, 'token')
+  local token = math.max(time[1] * 1000000 + time[2], tonumber(last or 0), tonumber(highest_seen)) + 1
+  if token >= 2^53 then return redis.error_reply('OVERFLOW ' .. fence) end
+  redis.call('HSET', fence, 'token', string.format('%.0f', token), 'owner', owner)
+  redis.call('PEXPIRE', fence, fence_ttl)
+  redis.call('SET', lock, value, 'PX', ttl)
+  return token
+elseif request == 'renew' and ours then
+  if fence then redis.call('PEXPIRE', fence, fence_ttl) end
+  if redis.call('PTTL', lock) < tonumber(ttl) then redis.call('PEXPIRE', lock, ttl) end -- extend() may have given more
+elseif request == 'release' then
+  if ours then redis.call('DEL', lock) end
+  if ours or not found then redis.pcall('PUBLISH', channel, '0 anyone') end -- wakes one task of each process
+end
+return ours and 1 or 0

@@ -1,0 +1,205 @@
+"""Locks on a majority of independent Redis servers.
+
+Any two majorities share a server. So two claims can't both have one, and every majority includes a server that knows
+the last token. A server that may have forgotten locks abstains until they have expired. The core counts a term from
+before its first request, which covers Redlock's rule that the time of the vote is taken off the ttl.
+"""
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import TypeVar
+
+from redis.asyncio import Redis, SentinelConnectionPool
+
+from aioelect._core import checks, clock, timing
+from aioelect._core.checks import Duration
+from aioelect._core.release import start_release, wait_for_releases
+from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._core.tasks import spawn
+from aioelect.errors import ConfigurationError, StoreError, StoreRejected, StoreUnavailable
+from aioelect.stores.redis.voter import No, Voter, Yes
+
+T = TypeVar("T")
+
+_SPLIT_PAUSE = 0.005  # at first; it grows with the time that the rounds have taken
+_UNCONFIRMED_PAUSE = 0.2
+
+
+class QuorumStore:
+    """Locks on several independent Redis or Valkey servers, a minority of which may fail or lose its data.
+
+    This is Salvatore Sanfilippo's Redlock, with a second round trip that records a fencing token. It keeps no records,
+    so `Scheduler`, `Partitions` and `request_step_down()` refuse it.
+
+    Args:
+        clients: a `redis.asyncio.Redis` for each server: 3, 5 or another odd number.
+        prefix: what the keys begin with.
+        longest_ttl: the longest ttl that you use, in seconds or as a timedelta; the same in every instance. A server
+            that is new, restarted or emptied doesn't vote for this long.
+
+    Raises:
+        ConfigurationError: an argument is refused.
+
+    Examples:
+        >>> store = QuorumStore([Redis(host=host) for host in ("redis-a", "redis-b", "redis-c")])
+        >>> lock = FencedLock(store, "stock")
+    """
+
+    def __init__(self, clients: Iterable[Redis], *, prefix: str = "aioelect", longest_ttl: Duration = 30.0) -> None:
+        self._longest_ttl = checks.seconds("longest_ttl", longest_ttl, least=0.1, most=86400)
+        checks.name("prefix", prefix)
+        self._voters = [Voter(_independent(client), prefix, self._longest_ttl) for client in clients]
+        addresses = [voter.address for voter in self._voters]
+        if len(addresses) < 3 or len(addresses) % 2 == 0 or len(set(addresses)) < len(addresses):
+            raise checks.refuse("clients", addresses, "3, 5 or another odd number of different servers")
+        self._majority = len(addresses) // 2 + 1
+        self._rounds = itertools.count(1)  # so that a late withdrawal can't take a vote that a later round has counted
+        self._highest_token = 0
+
+    def __repr__(self) -> str:
+        return f"<QuorumStore {', '.join(voter.address for voter in self._voters)}>"
+
+    async def commission(self, *, timeout: float = 5.0) -> None:
+        """Let new servers vote at once. Never call this on a quorum that is in use: two could get one lock.
+
+        If it fails or is cancelled, some of the servers may vote.
+
+        Raises:
+            StoreError: a server refused, or didn't answer within `timeout` seconds.
+        """
+        for voter in self._voters:
+            if error := await voter.answer(voter.commission(timeout=timeout)):
+                raise type(error)(f"{voter.address}: {error}", reason=error.reason)
+
+    def check_ttl(self, ttl: float) -> None:
+        """See `LimitedStore`."""
+        if ttl > self._longest_ttl:
+            raise checks.refuse("ttl", ttl, f"at most the store's longest_ttl, {self._longest_ttl:g} s")
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        """See `Store`."""
+        began = clock.now()
+        while not (answer := await self._round(claim, began + timeout, waiting=queue)):
+            elapsed = clock.now() - began
+            if elapsed > timeout / 4:
+                raise StoreUnavailable(f"the vote on {claim.name!r} is split between instances", reason="no majority")
+            await asyncio.sleep(random.uniform(0, _SPLIT_PAUSE + elapsed))
+        return answer
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        """See `Store`."""
+        round_ = next(self._rounds)
+        return self._verdict(await self._ask(lambda voter: voter.renew(claim, round_, timeout=timeout), bool))
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        """See `Store`."""
+        round_ = next(self._rounds)
+        requests = self._send(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
+        start_release(self, asyncio.wait(requests.values()))  # `aclose()` waits for the slow servers, too
+        return self._verdict(await self._collect(requests, bool))
+
+    async def holder(self, name: str, *, timeout: float) -> Holder | None:
+        """See `Store`."""
+        answers = await self._ask(lambda voter: voter.holder(name, timeout=timeout), lambda one: one and one.token)
+        holders = [answer for answer in answers.values() if isinstance(answer, Holder)]
+        free = sum(answer is None for answer in answers.values())
+        if free + len(holders) < self._majority:
+            raise self._no_majority(answers)
+        return None if free >= self._majority else max(holders, key=lambda holder: holder.token or 0)
+
+    @contextmanager
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
+        """See `Store`."""
+        with ExitStack() as stack:
+            for voter in self._voters:
+                stack.enter_context(voter.watch(name, hint, waiter))
+            yield
+
+    async def aclose(self) -> None:
+        """See `Store`."""
+        await wait_for_releases(self)
+        await asyncio.gather(*(voter.aclose() for voter in self._voters))
+
+    async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
+        """Hold one vote, and withdraw from it unless we win. Return None if nobody is known to have won."""
+        round_, timeout = next(self._rounds), (deadline - clock.now()) / 2
+        votes = await self._ask(
+            lambda voter: voter.vote(claim, round_, self._highest_token, waiting=waiting, timeout=timeout), type
+        )
+        tokens = [vote.token for vote in votes.values() if isinstance(vote, Yes)]
+        noes = [vote for vote in votes.values() if isinstance(vote, No)]
+        if len(tokens) >= self._majority:
+            self._check_run_ids()
+            token = max(tokens)
+            confirmations = await self._ask(lambda voter: voter.confirm(claim, round_, token, timeout=timeout), bool)
+            if self._verdict(confirmations):
+                self._highest_token = max(self._highest_token, token)
+                return Granted(token)
+
+        for voter in self._voters:
+            if not isinstance(votes.get(voter), No):
+                start_release(self, _withdraw(voter, claim, round_))
+        if len(tokens) + len(noes) < self._majority:
+            raise self._no_majority(votes)
+        if winner := next((no for no in noes if no.confirmed), None):
+            return Held(min(no.remaining if no.confirmed else _UNCONFIRMED_PAUSE for no in noes), winner.identity)
+        return None
+
+    async def _ask(
+        self, request: Callable[[Voter], Awaitable[T]], key: Callable[[T], Hashable]
+    ) -> dict[Voter, T | StoreError]:
+        return await self._collect(self._send(request), key)
+
+    def _send(self, request: Callable[[Voter], Awaitable[T]]) -> dict[Voter, asyncio.Task[T | StoreError]]:
+        async def send(voter: Voter) -> T | StoreError:
+            return await voter.answer(request(voter))
+
+        return {voter: spawn(send(voter)) for voter in self._voters}
+
+    async def _collect(
+        self, requests: Mapping[Voter, asyncio.Task[T | StoreError]], key: Callable[[T], Hashable]
+    ) -> dict[Voter, T | StoreError]:
+        """Return the answers once a majority has the same `key`, or all have come. Slower requests go on."""
+        pending = set(requests.values())
+        while True:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            answers = {voter: task.result() for voter, task in requests.items() if task.done()}
+            tally = Counter(type(one) if isinstance(one, StoreError) else key(one) for one in answers.values())
+            if not pending or max(tally.values()) >= self._majority:
+                return answers
+
+    def _verdict(self, answers: Mapping[Voter, bool | StoreError]) -> bool:
+        for verdict in True, False:
+            if sum(answer is verdict for answer in answers.values()) >= self._majority:
+                return verdict
+        raise self._no_majority(answers)
+
+    def _no_majority(self, answers: Mapping[Voter, object]) -> StoreError:
+        errors = {voter.address: answer for voter, answer in answers.items() if isinstance(answer, StoreError)}
+        details = "; ".join(f"{address}: {error}" for address, error in errors.items())
+        message = f"no majority of the {len(self._voters)} servers agrees ({details})"
+        rejections = [error for error in errors.values() if isinstance(error, StoreRejected)]
+        if len(rejections) >= self._majority:
+            return StoreRejected(message, reason=rejections[0].reason)
+        return StoreUnavailable(message, reason="no majority")
+
+    def _check_run_ids(self) -> None:
+        for one, other in itertools.combinations(self._voters, 2):
+            if one.run_id and one.run_id == other.run_id:
+                message = f"{one.address} and {other.address} are one server, with two votes: pass different servers"
+                raise StoreRejected(message, reason="clients")
+
+
+async def _withdraw(voter: Voter, claim: Claim, round_: int) -> None:
+    await voter.answer(voter.release(claim, round_, again=True, keep=0, timeout=timing.RELEASE_TIMEOUT))
+
+
+def _independent(client: object) -> Redis:
+    if not isinstance(client, Redis) or isinstance(client.connection_pool, SentinelConnectionPool):
+        message = "clients: expected a redis.asyncio.Redis for each server, without Sentinel or Cluster"
+        raise ConfigurationError(message, reason="clients")
+    return client

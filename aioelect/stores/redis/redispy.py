@@ -1,0 +1,96 @@
+"""The store behind `aioelect.redispy`, with the keys and values of redis-py's Lock.
+
+It keeps no queue in the server, since redis-py's Lock would never get a turn there.
+"""
+
+from contextlib import AbstractContextManager
+from weakref import WeakKeyDictionary
+
+from aioelect._core import clock
+from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect.stores.redis.connections import Connections
+from aioelect.stores.redis.errors import checked, failed, unexpected
+from aioelect.stores.redis.locks import milliseconds
+from aioelect.stores.redis.script_registry import Script, ScriptRegistry
+
+_SCRIPT = Script("redispy")
+_MARK = "ae10ec70"  # a value that begins like this promises a message on release
+_SLOW_POLL = 1.0  # even such a lock may be released by redis-py, through its value
+_FENCE_MS = 60_000
+
+_highest_tokens: WeakKeyDictionary[Connections, int] = WeakKeyDictionary()
+
+
+class RedisPyStore:
+    """See `Store`.
+
+    Attributes:
+        detached: if set, the end of a term leaves its key alone.
+    """
+
+    def __init__(self, connections: Connections, sleep: float, chosen_value: bytes | None = None) -> None:
+        self.detached = False
+        self._connections = connections
+        self._scripts = ScriptRegistry(connections)
+        self._sleep = sleep
+        self._chosen_value = chosen_value
+
+    def value(self, claim: Claim) -> bytes:
+        """Return what the key contains: the user's choice, or a UUID of version 4 like redis-py's."""
+        owner = claim.owner
+        return self._chosen_value or f"{_MARK}{owner[8:12]}4{owner[13:16]}8{owner[17:]}".encode()
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        """See `Store`."""
+        match reply := await self._run("acquire", claim, timeout):
+            case int(token):
+                _highest_tokens[self._connections] = token
+                return Granted(token)
+            case [int(pttl), int(marked)]:
+                pause = max(self._sleep, _SLOW_POLL) if marked else self._sleep
+                return Held(pause if pttl < 0 else min(pause, pttl / 1000))
+        raise unexpected(reply)
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        """See `Store`."""
+        return await self._if_ours("renew", claim, timeout)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        """See `Store`."""
+        return self.detached or await self._if_ours("release", claim, timeout)
+
+    async def holder(self, name: str, *, timeout: float) -> Holder | None:
+        """See `Store`."""
+        found = checked(*await self._connections.execute(name, ("GET", name), timeout=timeout))
+        return None if found is None else Holder(None, None, None)
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        """See `Store`."""
+        return self._connections.watch(self._channel(name), hint, waiter)
+
+    async def aclose(self) -> None:
+        """See `Store`."""
+        await self._connections.aclose()
+
+    async def _if_ours(self, request: str, claim: Claim, timeout: float) -> bool:
+        deadline = clock.now() + timeout
+        reply = await self._run(request, claim, timeout)
+        if failed(reply, "tryagain") and not self._chosen_value:
+            reply = await self._run(request, claim, deadline - clock.now(), fence=False)
+        return not failed(reply, "wrongtype") and checked(reply) == 1
+
+    async def _run(self, request: str, claim: Claim, timeout: float, *, fence: bool = True) -> object:
+        name, ttl, highest = claim.name, milliseconds(claim.ttl), _highest_tokens.get(self._connections, 0)
+        keys = (name, _beside(name, "term")) if fence else (name,)
+        who = self.value(claim), int(bool(self._chosen_value)), claim.owner
+        args = request, *who, ttl, ttl + _FENCE_MS, highest, self._channel(name), _MARK
+        return await self._scripts.run(_SCRIPT, keys, args, timeout=timeout)
+
+    def _channel(self, name: str) -> str:
+        return _beside(name, f"events:{self._connections.db}")
+
+
+def _beside(name: str, suffix: str) -> str:
+    """Return a key in the same hash slot of a cluster."""
+    has_tag = name.partition("{")[2].find("}") > 0
+    return f"{name}:aioelect:{suffix}" if has_tag else f"{{{name}}}:aioelect:{suffix}"

@@ -1,0 +1,230 @@
+"""Real processes under random faults. Afterwards, their history must show one holder at a time, and rising tokens."""
+
+import asyncio
+import itertools
+import json
+import random
+import signal
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from guarantees.clients import TESTS
+from guarantees.deployments import Deployment, Network, deploy
+from support.etcd import Etcd
+from support.processes import Child
+from support.servers import Server
+from support.soak import SECONDS, SEED
+from support.wait import eventually
+
+TTL = 2
+PARTITIONS = 12
+PROCESSES = 3
+PATIENCE = 60
+
+WORKER = f"""
+import asyncio, random, signal, time, uuid
+from contextlib import suppress
+sys.path.append({TESTS!r})
+from redis.asyncio import Redis
+from redis.exceptions import RedisError
+from aioelect import LeaseLost, Partitions, StaleToken, redispy
+from aioelect.fencing import RedisGuard
+from guarantees.clients import HOST, Address, make_lock, make_store
+
+address, form = Address(*json.loads(sys.argv[1])), sys.argv[2]
+store, redis = make_store(address), Redis(host=HOST, port=address.via[0])
+guard, freeze = RedisGuard(Redis.from_url(sys.argv[3])), asyncio.Event()
+
+async def write(term):
+    try:
+        await guard.run(term.token, "return redis.call('RPUSH', KEYS[1], ARGV[1])", [term.name], [term.token])
+    except StaleToken:
+        emit(event="refused", name=term.name, token=term.token)
+
+async def work(term, steps):
+    key = uuid.uuid4().hex
+    for _ in range(steps):
+        at = time.monotonic()
+        term.check()  # so it was valid at that instant, too
+        emit(event="works", name=term.name, term=key, token=term.token, at=at)
+        if freeze.is_set():
+            freeze.clear()
+            emit(event="freezes", name=term.name, token=term.token)
+            os.kill(os.getpid(), signal.SIGSTOP)
+        await asyncio.shield(write(term))
+        await asyncio.sleep(0.03)
+
+async def work_as_redis_py():
+    lock, key, deadline = redis.lock("stock", timeout={TTL}), uuid.uuid4().hex, time.monotonic() + 0.9 * {TTL}
+    with suppress(RedisError):
+        if await lock.acquire(blocking_timeout=0.5):
+            for _ in range(5):
+                if (at := time.monotonic()) < deadline:
+                    emit(event="works", name="stock", term=key, token=None, at=at)
+                await asyncio.sleep(0.03)
+            await lock.release()
+
+async def main():
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGUSR1, freeze.set)
+    loop.add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+    if form == "partitions":
+        partitions = Partitions(store, "orders", count={PARTITIONS}, ttl={TTL}, shutdown_timeout=0)
+        await partitions.run(lambda partition: work(partition.term, 10**9))
+    while True:
+        steps = random.choice([1, 2, 3, 30])  # the longest is renewed
+        with suppress(LeaseLost):
+            if form == "lock":
+                async with make_lock(address, store, "stock", ttl={TTL}) as term:
+                    await work(term, steps)
+            else:
+                await work_as_redis_py()
+                async with redis.lock("stock", timeout={TTL}, lock_class=redispy.Lock) as lock:
+                    await work(lock.term, steps)
+                await asyncio.sleep(random.random())  # redis-py's class only gets a lock that nobody waits for
+
+with suppress(asyncio.CancelledError):
+    asyncio.run(main())
+"""
+
+Step = Mapping[str, Any]
+
+
+def check_history(steps: Iterable[Step]) -> None:
+    by_name = defaultdict(list)
+    for step in sorted(steps, key=lambda step: step["at"]):
+        by_name[step["name"]].append((step["term"], step["token"]))
+    for name, history in by_name.items():
+        terms = [term for term, _ in itertools.groupby(history)]
+        assert len(terms) == len(set(terms)), f"two held {name}"
+        tokens = [token for _, token in terms if token]
+        assert tokens == sorted(set(tokens)), f"the tokens of {name} don't rise"
+
+
+@pytest.mark.parametrize(("terms", "message"), [("a1 b2 a1", "two held"), ("a2 b1", "rise"), ("a1 b1", "rise")])
+def test_checker(terms: str, message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        check_history({"name": "x", "at": at, "term": t[0], "token": int(t[1])} for at, t in enumerate(terms.split()))
+
+
+class Soak:
+    def __init__(self, deployment: Deployment, form: str, sink: Server, stack: AsyncExitStack) -> None:
+        self.deployment, self.form, self.sink, self.stack = deployment, form, sink, stack
+        self.random = random.Random(SEED)
+        self.running: dict[int, tuple[Child, Network]] = {}
+        self.children: list[Child] = []
+
+    def start(self, network: Network) -> None:
+        args = json.dumps(self.deployment.address(network)), self.form, self.sink.url
+        child = self.stack.enter_context(Child(WORKER, args))
+        self.children.append(child)
+        self.running[child.pid] = child, network
+
+    def steps(self, since: float = 0) -> list[Step]:
+        lines = ((child, line) for child in self.children for line in child.lines if line.at > since)
+        return [{**line.fields, "pid": child.pid} for child, line in lines if line.fields.get("at", 0) > since]
+
+    async def recovered(self) -> int:
+        """Wait until each process has had its turn, or has its share. Return the one that worked last."""
+        since = time.monotonic()
+
+        def last_worker() -> int | None:
+            for child, _ in self.running.values():
+                assert child.returncode is None, child.stderr
+            steps = sorted(self.steps(since), key=lambda step: step["at"])
+            shares = Counter({step["name"]: step["pid"] for step in steps}.values())
+            if self.form == "partitions" and shares != dict.fromkeys(self.running, PARTITIONS // PROCESSES):
+                return None
+            return steps[-1]["pid"] if {step["pid"] for step in steps} == set(self.running) else None
+
+        return await eventually(last_worker, PATIENCE)
+
+    async def disturb(self, fault: str) -> None:
+        child, network = self.running[await self.recovered()]
+        seconds = self.random.uniform(0.5, 1.5) * TTL
+        match fault:
+            case "kill" | "stop":
+                child.signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
+                assert await child.exited(PATIENCE) in (0, -signal.SIGKILL), child.stderr
+                del self.running[child.pid]
+                self.start(network)
+            case "pause":
+                child.pause()
+                await asyncio.sleep(seconds)
+                child.resume()
+            case "cut":
+                network.cut()
+                await asyncio.sleep(seconds)
+                for proxy in network.proxies:
+                    proxy.heal(deliver=self.random.random() < 0.7)
+            case "late write":
+                await self.write_late(child)
+            case "servers":
+                await self.fail_servers()
+
+    async def write_late(self, child: Child) -> None:
+        after = len(child.lines)
+        child.signal(signal.SIGUSR1)
+        frozen = await child.expect(PATIENCE, after, event="freezes")
+        await eventually(lambda: int(self.sink.call("LINDEX", frozen["name"], -1) or 0) > frozen["token"], PATIENCE)
+        child.resume()
+        await child.expect(PATIENCE, after, event="refused", name=frozen["name"], token=frozen["token"])
+
+    async def fail_servers(self) -> None:
+        """Do the worst that the store promises to survive."""
+        group, masters = self.deployment.group, self.deployment.masters
+        if isinstance(group, Etcd):
+            leader = group.leader
+            leader.kill()
+            await self.recovered()
+            leader.start()
+        elif len(masters) == 5:
+            hung, *killed = self.random.sample(masters, 3)
+            for server in killed:
+                server.kill()
+            await self.recovered()
+            hung.pause()
+            await asyncio.sleep(1.5 * TTL)
+            assert not self.steps(time.monotonic() - 0.5 * TTL), "somebody works without a majority"
+            for server in killed:
+                await server.arestart(keep_data=False)
+            hung.resume()
+            await self.recovered()
+            self.deployment.delete_all()
+        else:
+            self.deployment.restart(keep_data=True)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(SECONDS + 400)
+@pytest.mark.parametrize(
+    ("kind", "form"),
+    [
+        *((kind, "lock") for kind in ("redis", "quorum-5", "postgres", "etcd")),
+        *(("redis", form) for form in ("redispy", "partitions")),
+    ],
+)
+async def test_soak(kind: str, form: str, own_server: Server) -> None:
+    async with AsyncExitStack() as stack:
+        deployment = stack.enter_context(deploy(kind))
+        deployment.longest_ttl = TTL
+        soak = Soak(deployment, form, own_server, stack)
+        for _ in range(PROCESSES):
+            soak.start(await stack.enter_async_context(deployment.network()))
+        faults, end = ["kill", "stop", "pause", "cut", "late write", "servers"], time.monotonic() + SECONDS
+        while time.monotonic() < end:
+            for fault in soak.random.sample(faults, len(faults)):
+                await soak.disturb(fault)
+        await soak.recovered()
+
+    steps = soak.steps()
+    check_history(steps)
+    for name in {step["name"] for step in steps}:
+        written = list(map(int, own_server.call("LRANGE", name, 0, -1)))
+        assert written == sorted(written), f"a late write to {name} was accepted"
+    print(f"{len({step['term'] for step in steps})} terms in {len(soak.children)} processes")

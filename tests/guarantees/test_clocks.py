@@ -1,0 +1,62 @@
+"""The wall clocks of the servers are wrong."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from guarantees.checks import QUORUMS, REDIS, assert_kept, assert_overlap, assert_overlap_until_renewal, on
+from guarantees.deployments import LONG, PATIENCE, Instance
+from support.faketime import WrongClock
+from support.wait import eventually
+
+AFFECTED = *REDIS, *QUORUMS, "postgres"
+UNAFFECTED = "quorum-3/minority", "quorum-5/minority", "advisory"
+
+
+@pytest.fixture(scope="module")
+def clock() -> Iterator[WrongClock]:
+    with closing(WrongClock()) as clock:
+        yield clock
+
+
+@pytest.fixture(scope="module")
+def environment(clock: WrongClock) -> dict[str, str]:
+    return clock.environment
+
+
+@on(*AFFECTED)
+async def test_jump(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    clock.step(LONG + 1)
+    await assert_overlap_until_renewal(term, b)
+
+
+@on(*AFFECTED, "advisory")
+async def test_jump_back(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    clock.step(-20)
+    await assert_kept(term, b)
+    await term.release()
+    assert (await b.poll(name)).token > term.token
+    clock.step(20)
+
+
+@on(*AFFECTED)
+async def test_fast(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name, ttl=30)
+    a.network.cut()
+    async with clock.running(20):
+        await assert_overlap(term, b)
+
+
+@on(*UNAFFECTED)
+@pytest.mark.parametrize("how", ["jumps", "runs fast"])
+async def test_unaffected(clock: WrongClock, a: Instance, b: Instance, name: str, how: str) -> None:
+    term, expired = await a.acquire(name), clock.ahead + LONG
+    if how == "jumps":
+        clock.step(LONG + 1)
+    else:
+        async with clock.running(200):
+            await eventually(lambda: clock.ahead > expired, PATIENCE)
+    await assert_kept(term, b)

@@ -1,0 +1,142 @@
+"""A server that hasn't heard of the lock takes over."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from aioelect import LeaseLost, StoreError, Term
+from guarantees.checks import QUORUMS, assert_kept, assert_overlap, assert_overlap_until_renewal, on, renew, start_work
+from guarantees.deployments import PATIENCE, Deployment, Instance, deploy, evict
+from support.etcd import Etcd
+from support.kubernetes import Kubernetes
+from support.postgres import Postgres
+from support.topologies import Cluster, SentinelGroup, start_replica_of
+from support.wait import eventually
+
+
+@pytest.fixture
+def deployment(kind: str) -> Iterator[Deployment]:
+    """The test's own, since it is of no use afterwards."""
+    with deploy(kind) as deployment:
+        yield deployment
+
+
+@on("redis", "semaphore", "replica", "sentinel", "cluster", "postgres")
+async def test_failover(deployment: Deployment, a: Instance, b: Instance, name: str, kind: str) -> None:
+    if not (replica := deployment.replica):
+        with deploy(kind) as standby:
+            term = await a.acquire(name)
+            for instance in a, b:
+                instance.network.reconnect(standby.servers[0])
+            await assert_overlap_until_renewal(term, b)
+        return
+    (master,) = deployment.masters
+    master.call("ACL", "SETUSER", "default", "-psync", "-sync")
+    master.call("CLIENT", "KILL", "TYPE", "replica")
+    term = await a.acquire(name)
+    deployment.fail_over_after(2000)
+    master.kill()
+    if isinstance(deployment.group, SentinelGroup | Cluster):
+        await deployment.group.promoted(PATIENCE)
+    else:
+        replica.call("REPLICAOF", "NO", "ONE")
+        for instance in a, b:
+            instance.network.reconnect(replica)
+    await assert_overlap_until_renewal(term, b)
+
+
+@on("min_replicas")
+async def test_confirmed(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    assert (replica := deployment.replica)
+    term = await a.acquire(name)
+    deployment.masters[0].kill()
+    replica.call("REPLICAOF", "NO", "ONE")
+    with closing(start_replica_of(replica)):
+        for instance in a, b:
+            instance.network.reconnect(replica)
+        await assert_kept(term, b)
+
+
+@on("replica", "min_replicas")
+async def test_old_master(deployment: Deployment, a: Instance, b: Instance, name: str, kind: str) -> None:
+    term = await a.acquire(name)
+    with deploy(kind) as promoted:
+        b.network.reconnect(promoted.servers[0])
+        await assert_overlap(term, b)
+    await renew(term)
+    deployment.masters[0].call("CONFIG", "SET", "min-replicas-to-write", 2)
+    with pytest.raises(StoreError):
+        await term.renew()
+
+
+@on("advisory")
+async def test_failover_unheard(a: Instance, b: Instance, name: str) -> None:
+    with Postgres() as standby:
+        term = await a.acquire(name, ttl=10)
+        ended = await start_work(term)
+        a.network.cut()
+        b.network.reconnect(standby)
+        await assert_overlap(term, b)
+        await eventually(ended.is_set, PATIENCE)
+
+
+@on("etcd")
+async def test_new_leader(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    assert isinstance(deployment.group, Etcd)
+    term = await a.acquire(name)
+    deployment.group.leader.kill()
+    await assert_kept(term, b)
+
+
+@on("kubernetes")
+async def test_backup(deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path) -> None:
+    """The revisions go back, and the tokens with them."""
+    assert isinstance(deployment.group, Kubernetes)
+    api = deployment.group.server
+    (member,) = api.etcd.members
+    api.etcd.control("snapshot", "save", str(tmp_path / "backup"))
+    for _ in range(300):
+        member.ask("kv/put", {"key": "eA=="})
+    older = await a.acquire(name, ttl=900)
+    api.kill()
+    member.kill()
+    api.etcd.restore(tmp_path / "backup")
+    api.etcd.start()
+    api.start()
+    assert (await b.acquire(name)).token < older.token and older.is_valid
+    with pytest.raises(LeaseLost):
+        await renew(older)
+
+
+async def acquire_narrowly(a: Instance, name: str) -> Term:
+    """Get the lock on a bare majority, which includes the last server."""
+    for proxy in a.network.proxies[: len(a.network.proxies) // 2]:
+        proxy.black_hole()
+    return await a.acquire(name)
+
+
+@on(*QUORUMS)
+async def test_bare_majority(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await acquire_narrowly(a, name)
+    await assert_kept(term, b)
+    evict(deployment.masters[-1], name)
+    await assert_overlap(term, b)
+
+
+@on(*QUORUMS)
+async def test_old_data(deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path) -> None:
+    server = deployment.masters[-1]
+    shutil.copytree(server.folder, tmp_path / "backup", ignore=shutil.ignore_patterns("socket"))
+    term = await acquire_narrowly(a, name)
+    server.kill()
+    shutil.copytree(tmp_path / "backup", server.folder, dirs_exist_ok=True)
+    server.start()
+    assert server.call("EXISTS", "aioelect:quorum") and not server.call("KEYS", f"*{name}*")
+    server.call("ACL", "SETUSER", "default", "-info")  # now it can't tell that it has restarted
+    assert await b.try_acquire(name) is None
+    server.call("ACL", "SETUSER", "default", "+info")
+    assert await b.try_acquire(name) is None
+    assert term.is_valid

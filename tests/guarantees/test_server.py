@@ -1,0 +1,118 @@
+"""The servers restart, or forget."""
+
+from collections.abc import Callable
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import Lease, LeaseLost, StoreUnavailable
+from guarantees.checks import (
+    ALL,
+    EXPIRING,
+    QUORUMS,
+    REDIS,
+    assert_fenced,
+    assert_kept,
+    assert_overlap,
+    assert_overlap_until_renewal,
+    on,
+    renew,
+    start_work,
+)
+from guarantees.deployments import LONG, PATIENCE, Deployment, Instance
+from support.servers import Server
+from support.wait import eventually
+
+
+@on(*EXPIRING)
+async def test_restart(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.restart(keep_data=True)
+    await assert_kept(term, b)
+
+
+@on(*REDIS, "etcd")
+async def test_restart_empty(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.restart(keep_data=False)
+    await assert_overlap_until_renewal(term, b)
+
+
+@on(*REDIS, "postgres", "etcd", "kubernetes")
+async def test_deletion(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.delete_all()
+    await assert_overlap_until_renewal(term, b)
+
+
+@on(*QUORUMS)
+@pytest.mark.parametrize("how", ["restarted", "flushed"])
+async def test_empty_quorum(deployment: Deployment, a: Instance, b: Instance, name: str, how: str) -> None:
+    term = await a.acquire(name)
+    if how == "restarted":
+        deployment.restart(keep_data=False)
+    else:
+        deployment.delete_all()
+    with pytest.raises(StoreUnavailable, match="votes in"):
+        await b.acquire(name, wait=0.5)
+    with pytest.raises(LeaseLost):
+        await renew(term)
+
+
+@on("advisory")
+@pytest.mark.parametrize("how", ["restarted", "terminated"])
+async def test_session_ends(deployment: Deployment, a: Instance, b: Instance, name: str, how: str) -> None:
+    term = await a.acquire(name)
+    ended = await start_work(term)
+    if how == "restarted":
+        deployment.restart(keep_data=True)
+    else:
+        deployment.delete_all()
+    await eventually(ended.is_set)  # long before the next renewal
+    assert (await b.poll(name)).token > term.token
+
+
+@on("advisory")
+async def test_session_ends_unheard(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name, ttl=10)
+    ended = await start_work(term)
+    a.network.cut()
+    deployment.delete_all()
+    await assert_overlap(term, b)
+    await eventually(ended.is_set, PATIENCE)
+
+
+@on(*REDIS, *QUORUMS)
+async def test_eviction(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.make_room(name)
+    await assert_overlap_until_renewal(term, b)
+
+
+async def test_full_server_evicts(own_server: Server, connect: Callable[..., Redis]) -> None:
+    older = await Lease(connect(own_server), "stock", ttl=LONG).acquire()
+    own_server.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
+    own_server.call("CONFIG", "SET", "maxmemory", int(own_server.info("memory")["used_memory"]) + 2**20)
+    for number in range(1000):
+        own_server.call("SET", number, "x" * 10_000, "EX", 3600)
+    async with Lease(connect(own_server, client_name="rival"), "stock") as newer:
+        assert older.is_valid
+        assert_fenced(older.token, newer.token)
+    assert not await older.release()
+
+
+@on("postgres", "advisory", "etcd", "kubernetes")
+async def test_no_eviction(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.make_room(name)
+    await assert_kept(term, b)
+
+
+@on(*ALL)
+async def test_scripts(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    term = await a.acquire(name)
+    deployment.reset_scripts()
+    await assert_kept(term, b)
+    deployment.reset_scripts()
+    assert await term.release()
+    await b.acquire(name)

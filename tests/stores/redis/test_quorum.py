@@ -1,0 +1,273 @@
+"""`QuorumStore` under faults. The contract suite, tests/guarantees and the soak cover it, too."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis, RedisCluster, Sentinel
+
+from aioelect import ConfigurationError, Elector, FencedLock, Lease, LeaseLost, StoreRejected, StoreUnavailable
+from aioelect.stores import Claim, Granted, Held, QuorumStore
+from support.proxy import Proxy
+from support.servers import Server
+from support.wait import eventually
+
+KEY = "aioelect:{stock}"
+TTL = 60
+
+NewStore = Callable[..., QuorumStore]
+
+
+@pytest.fixture
+def servers(make_server: Callable[..., Server]) -> list[Server]:
+    return [make_server() for _ in range(3)]
+
+
+@pytest.fixture
+async def proxies(servers: list[Server]) -> AsyncIterator[list[Proxy]]:
+    async with AsyncExitStack() as stack:
+        yield [await stack.enter_async_context(Proxy(server)) for server in servers]
+
+
+@pytest.fixture
+async def new_store(servers: list[Server]) -> AsyncIterator[NewStore]:
+    async with AsyncExitStack() as stack:
+
+        def new(to: Any = servers, longest_ttl: float = TTL) -> QuorumStore:
+            store = QuorumStore([one.client() for one in to], longest_ttl=longest_ttl)
+            stack.push_async_callback(store.aclose)
+            return store
+
+        yield new
+
+
+@pytest.fixture
+async def store(proxies: list[Proxy], new_store: NewStore) -> QuorumStore:
+    store = new_store(proxies)
+    await store.commission()
+    return store
+
+
+def lease(store: QuorumStore) -> Lease:
+    return Lease(store, "stock", ttl=TTL)
+
+
+def new_claim() -> Claim:
+    return Claim("stock", secrets.token_hex(16), TTL, "pod", secrets.token_hex(8))
+
+
+def count(servers: list[Server], key: str = KEY) -> int:
+    return sum(server.call("EXISTS", key) for server in servers)
+
+
+def test_arguments() -> None:
+    a, b, c, d = (Redis(host=host) for host in "abcd")
+    master = Sentinel([("a", 1)]).master_for("main")  # type: ignore[no-untyped-call,unused-ignore]
+    refused: Any = [a], [a, b, c, d], [a, b, Redis(host="a", db=1)], [a, b, master], [a, b, RedisCluster("c")]
+    for clients in refused:
+        with pytest.raises(ConfigurationError, match="clients"):
+            QuorumStore(clients)
+    with pytest.raises(ConfigurationError, match="longest_ttl"):
+        FencedLock(QuorumStore([a, b, c]), "stock", ttl=31)
+
+
+async def test_one_server_twice(
+    store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
+) -> None:
+    servers[1].kill()
+    with pytest.raises(StoreRejected, match="one server"):
+        await lease(new_store([servers[0], proxies[0], servers[1]])).acquire()
+    assert not count(servers[:1])
+
+
+async def test_keys(each_version: str | None, store: QuorumStore, servers: list[Server]) -> None:
+    async with lease(store) as term:
+        await eventually(lambda: all(server.call("GET", f"{KEY}:fence") == b"%d" % term.token for server in servers))
+        await term.renew()
+    await store.aclose()
+    for server in servers:
+        assert set(server.call("KEYS", "*")) == {b"aioelect:quorum", b"aioelect:{stock}:ballot"}
+        assert server.call("PTTL", f"{KEY}:ballot") > 0
+
+
+async def test_full_servers(each_version: str | None, store: QuorumStore, servers: list[Server]) -> None:
+    async with lease(store) as term:
+        await eventually(lambda: count(servers) == 3)
+        for server in servers:
+            server.call("CONFIG", "SET", "maxmemory", 1)
+        await term.renew()
+    await eventually(lambda: not count(servers))
+
+
+@pytest.mark.parametrize("fault", ["killed", "refuses", "nonsense", "foreign key"])
+async def test_failed_minority(
+    store: QuorumStore, servers: list[Server], proxies: list[Proxy], fault: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    match fault:
+        case "killed":
+            servers[0].kill()
+        case "refuses":
+            servers[0].call("ACL", "SETUSER", "default", "-@scripting")
+        case "nonsense":
+            proxies[0].rewrite = lambda data: data if b"EVAL" in data else b"+OK\r\n"
+        case _:
+            servers[0].call("SET", KEY, "somebody's data")
+    async with lease(store) as term:
+        await term.renew()
+    await eventually(lambda: f"without 127.0.0.1:{proxies[0].port}" in caplog.text)
+
+
+async def test_hung_server_delays_nobody(store: QuorumStore, servers: list[Server]) -> None:
+    claim = new_claim()
+    servers[0].pause()
+    async with asyncio.timeout(20):
+        assert isinstance(await store.acquire(claim, queue=False, timeout=100), Granted)
+        assert isinstance(await store.acquire(new_claim(), queue=False, timeout=100), Held)
+        assert await store.renew(claim, timeout=100)
+        assert await store.release(claim, timeout=100)
+    servers[0].resume()
+    await eventually(lambda: count(servers, f"{KEY}:ballot") == 3 and not count(servers))
+
+
+async def test_failed_majority(store: QuorumStore, servers: list[Server], proxies: list[Proxy]) -> None:
+    for server in servers[1:]:
+        server.call("ACL", "SETUSER", "default", "-info")
+    with pytest.raises(StoreRejected, match="permission"):
+        await lease(store).acquire()
+    servers[1].kill()
+    with pytest.raises(StoreUnavailable, match=f"{proxies[1].port}: no connection"):
+        await lease(store).acquire()
+    await eventually(lambda: not count(servers[:1]))
+
+
+async def test_renewal_needs_a_majority(store: QuorumStore, servers: list[Server], proxies: list[Proxy]) -> None:
+    term = await lease(store).acquire()
+    await eventually(lambda: count(servers) == 3)
+    servers[0].call("DEL", KEY)
+    await term.renew()
+    assert count(servers) == 2
+    servers[1].kill()
+    with pytest.raises(StoreUnavailable):  # a no and a silence are no loss yet
+        await term.renew()
+    servers[2].call("DEL", KEY)
+    with pytest.raises(LeaseLost):
+        await term.renew()
+
+
+@pytest.mark.parametrize("step", ["EVAL", "EVALSHA"], ids=["vote", "confirmation"])
+async def test_cancelled(store: QuorumStore, servers: list[Server], proxies: list[Proxy], step: str) -> None:
+    rules = [proxy.reply(step).hold() for proxy in proxies]
+    acquiring = asyncio.create_task(lease(store).acquire())
+    await eventually(lambda: all(rule.hits for rule in rules))
+    acquiring.cancel()
+    for rule in rules:
+        rule.release()
+    with pytest.raises(asyncio.CancelledError):
+        await acquiring
+    await eventually(lambda: not count(servers))
+
+
+async def test_votes_lost_before_confirmation(
+    store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
+) -> None:
+    rules = [proxy.request("EVALSHA").hold() for proxy in proxies]
+    acquiring = asyncio.create_task(store.acquire(new_claim(), queue=False, timeout=60))
+    await eventually(lambda: count(servers) == 3)
+    assert await new_store().holder("stock", timeout=10) is None
+    for server in servers:
+        server.call("DEL", KEY)
+    async with lease(new_store()):
+        for rule in rules:
+            rule.release()
+        assert isinstance(await acquiring, Held)
+
+
+async def test_split_vote_is_withdrawn(store: QuorumStore, servers: list[Server]) -> None:
+    for server in servers[1:]:
+        server.call("SET", KEY, f"rival {server.port}", "EX", TTL)
+    with pytest.raises(StoreUnavailable):  # not "held", or all could skip a job that nobody runs
+        await store.acquire(new_claim(), queue=False, timeout=2)
+    await eventually(lambda: not count(servers[:1]))
+
+
+async def test_race_has_one_winner(store: QuorumStore, new_store: NewStore, servers: list[Server]) -> None:
+    rivals = [new_store(servers[first:] + servers[:first]) for first in range(3)]
+    for number in range(10):
+        tries = (one.acquire(new_claim()._replace(name=str(number)), queue=False, timeout=60) for one in rivals)
+        assert sum(isinstance(answer, Granted) for answer in await asyncio.gather(*tries)) == 1
+
+
+@pytest.mark.parametrize("counted_by", ["vote", "renewal"])
+async def test_late_withdrawal(
+    store: QuorumStore, servers: list[Server], proxies: list[Proxy], counted_by: str
+) -> None:
+    async with lease(store):  # loads the scripts
+        await eventually(lambda: count(servers, f"{KEY}:fence") == 3)
+    await eventually(lambda: not count(servers))
+    claim = new_claim()
+    for server in servers[1:]:
+        server.call("SET", KEY, "the rival", "EX", TTL)
+        server.call("SET", f"{KEY}:fence", 1)
+    rule = proxies[0].request("EVALSHA").hold()
+    assert isinstance(await store.acquire(claim, queue=False, timeout=20), Held)
+    withdrawal = await rule.reached()
+    await store.aclose()
+    for server in servers[1:]:
+        server.call("DEL", KEY)
+    if counted_by == "renewal":
+        proxies[0].refuse()
+        assert isinstance(await store.acquire(claim, queue=False, timeout=20), Granted)
+        await store.aclose()
+        proxies[0].heal()
+        servers[1].kill()
+        assert await store.renew(claim, timeout=20)
+    else:
+        servers[1].kill()
+        assert isinstance(await store.acquire(claim, queue=False, timeout=20), Granted)
+    servers[0].call(*withdrawal.args)
+    assert await store.renew(claim, timeout=20)
+
+
+async def test_tokens_rise_across_majorities(
+    store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
+) -> None:
+    servers[0].call("HSET", f"{KEY}:ballot", "highest", 2**52)  # as if its clock were far ahead
+    proxies[2].refuse()
+    proxies[2].cut()
+    async with lease(store) as first:
+        pass
+    servers[0].kill()
+    async with lease(new_store()) as second:
+        assert second.token > first.token > 2**52
+
+
+@pytest.mark.parametrize("fault", ["new", "flushed", "restarted", "clock set back"])
+async def test_abstention_ends(new_store: NewStore, servers: list[Server], fault: str) -> None:
+    if fault != "new":
+        await new_store(longest_ttl=2 if fault == "restarted" else 1).commission()
+    began = time.monotonic()
+    for server in servers:
+        if fault == "flushed":
+            server.call("FLUSHALL")
+        elif fault == "restarted":
+            server.restart(keep_data=True)
+        elif fault == "clock set back":
+            server.call("HSET", "aioelect:quorum", "since", 2**50)
+    term = await FencedLock(new_store(longest_ttl=1), "stock", ttl=1, wait=30).acquire()
+    assert time.monotonic() - began > (2 if fault == "restarted" else 1) - 0.002  # the longest ttl that it knows of
+    await term.release()
+
+
+async def test_election_without_a_minority(store: QuorumStore, new_store: NewStore, servers: list[Server]) -> None:
+    servers[0].kill()
+    a, b = Elector(store, "stock", ttl=TTL, identity="a"), Elector(new_store(), "stock", ttl=TTL)
+    async with asyncio.timeout(TTL / 2), a:
+        first = await a.wait_elected()
+        async with b:
+            assert (leader := await b.leader()) and leader.identity == "a"
+            a.stop()
+            assert (await b.wait_elected()).token > first.token

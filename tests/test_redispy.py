@@ -1,0 +1,209 @@
+"""`redis.lock(..., lock_class=Lock)`."""
+
+import asyncio
+import gc
+import pickle
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fakeredis import FakeAsyncRedis
+from redis import exceptions
+from redis.asyncio import Redis
+from redis.exceptions import LockError, LockNotOwnedError
+
+from aioelect import ConfigurationError, LeaseLost, NotAcquired, StoreRejected, StoreUnavailable, aclose
+from aioelect.redispy import Lock, LockLost
+from support.proxy import Proxy
+from support.servers import Server
+from support.topologies import Cluster
+from support.wait import eventually
+
+Connect = Callable[..., Redis]
+
+
+@pytest.mark.parametrize(("first", "second"), [(Lock, None), (None, Lock), (Lock, Lock)])
+async def test_classes_exclude_each_other(each_server: Server, redis: Redis, first: Any, second: Any) -> None:
+    async with redis.lock("stock", lock_class=first) as held:
+        assert each_server.call("GET", "stock") == held.local.token
+        late = redis.lock("stock", sleep=0.02, lock_class=second)
+        waiting = asyncio.create_task(late.acquire(blocking_timeout=30))
+        assert not await late.acquire(blocking=False)
+        assert not await late.acquire(blocking_timeout=0.1)
+    assert await asyncio.wait_for(waiting, 10)
+    await late.release()
+    assert not await late.locked()
+    with pytest.raises(LockError):
+        await late.release()
+
+
+async def test_renewed(redis: Redis) -> None:
+    by_hand = Lock(redis, "sold", timeout=4)
+    assert await by_hand.acquire()
+    await by_hand.extend(100)
+    async with Lock(redis, "stock", timeout=4) as lock:
+        await asyncio.sleep(4.1)
+        assert await lock.owned()
+    assert by_hand.term.is_valid and await redis.ttl("sold") > 4
+    await by_hand.release()
+    async with Lock(redis, "stock") as later:
+        assert later.term.token > lock.term.token
+
+
+@pytest.mark.parametrize("how", ["dropped", "renew=False"])
+async def test_expires_after_the_whole_timeout(server: Server, redis: Redis, how: str) -> None:
+    lock, began = Lock(redis, "stock", timeout=1, renew=how == "dropped"), time.monotonic()
+    assert await lock.acquire()
+    if how == "dropped":
+        del lock
+        gc.collect()
+    await eventually(lambda: not server.call("EXISTS", "stock"), 20)
+    assert time.monotonic() - began > 0.99
+
+
+async def test_extended_key_outlives_its_term(redis: Redis) -> None:
+    async with Lock(redis, "stock", timeout=3, renew=False) as lock:
+        await lock.extend(100)
+        await eventually(lambda: not lock.term.is_valid)
+        assert not await Lock(redis, "stock").acquire(blocking_timeout=0.1)
+    assert not await lock.locked()
+
+
+@pytest.mark.parametrize("renew", [True, False])
+async def test_term_never_outlives_a_shortened_key(redis: Redis, renew: bool) -> None:
+    async with Lock(redis, "stock", timeout=100, renew=renew) as lock:
+        await lock.extend(20, replace_ttl=True)
+        assert lock.term.remaining() < await redis.ttl("stock")
+
+
+async def test_loss_cancels_the_block(redis: Redis, caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(LockNotOwnedError) as caught:
+        async with Lock(redis, "stock", timeout=1, raise_on_release_error=False):
+            await redis.set("stock", "a secret")
+            await asyncio.Event().wait()
+    assert isinstance(caught.value, LeaseLost) and vars(caught.value)["lock_name"] == "stock"
+    assert type(pickle.loads(pickle.dumps(caught.value))) is LockLost
+    assert "secret" not in f"{caplog.text} {caught.value}"
+
+
+@pytest.mark.parametrize("renew", [True, False])
+@pytest.mark.parametrize("how", ["deleted", "released"])
+async def test_gone_at_the_exit(redis: Redis, renew: bool, how: str) -> None:
+    async def block(*, strict: bool, error: Exception | None = None) -> None:
+        async with Lock(redis, "stock", renew=renew, raise_on_release_error=strict) as lock:
+            await (redis.delete("stock") if how == "deleted" else lock.release())
+            if error:
+                raise error
+
+    await block(strict=False)
+    with pytest.raises(LockLost):
+        await block(strict=True)
+    with pytest.raises(KeyError):
+        await block(strict=True, error=KeyError())
+
+
+async def test_waiters_are_woken(redis: Redis) -> None:
+    shared, inside = Lock(redis, "stock", timeout=100, sleep=100), []
+
+    async def work() -> None:
+        inside.append(1)
+        await asyncio.sleep(0.01)
+        assert inside.pop() and not inside
+
+    async def in_block() -> None:
+        async with shared:
+            await work()
+
+    async def by_hand() -> None:
+        lock = Lock(redis, "stock", timeout=100, sleep=100)
+        await lock.acquire()
+        await work()
+        await lock.release()
+
+    async with asyncio.timeout(30):
+        await asyncio.gather(*(hold() for hold in [in_block, by_hand] * 5))
+
+
+async def test_released_through_another_object(redis: Redis) -> None:
+    lock, other = Lock(redis, "stock"), Lock(redis, "stock")
+    assert await lock.acquire()
+    other.local.token = lock.local.token
+    await other.release()
+    assert await other.acquire(blocking=False)
+    with pytest.raises(LockNotOwnedError):
+        await lock.release()
+    await other.release()
+
+
+async def test_same_token_gives_no_access(redis: Redis, proxy: Proxy, connect: Connect) -> None:
+    lock = Lock(redis, "stock")
+    assert await lock.acquire(token="jöb 7")
+    proxy.reply("EVALSHA").cut()  # so the rival tries again, and then undoes its tries
+    assert not await Lock(connect(proxy), "stock").acquire(token="jöb 7", blocking_timeout=0.2)
+    assert await redis.get("stock") == "jöb 7".encode()
+    await lock.release()
+
+
+@pytest.mark.parametrize("token", [None, "job 7"])
+async def test_lost_reply(server: Server, proxy: Proxy, connect: Connect, token: str | None) -> None:
+    async with Lock(connect(proxy), "stock", timeout=100) as lock:  # loads the script
+        pass
+    proxy.reply("EVALSHA").cut()
+    assert await lock.acquire(token=token, blocking=False)
+    await lock.release()
+
+    rule = proxy.reply("EVALSHA").hold()
+    acquiring = asyncio.create_task(lock.acquire(token=token))
+    await rule.reached()
+    acquiring.cancel()
+    rule.release()
+    await asyncio.wait({acquiring})
+    await eventually(lambda: not server.call("EXISTS", "stock"))
+
+
+async def test_errors_fit_both_libraries(own_server: Server, connect: Connect) -> None:
+    redis = connect(own_server)
+
+    async def assert_raises(*classes: type[Exception]) -> None:
+        for error in classes:
+            with pytest.raises(error):
+                async with Lock(redis, "stock", blocking=False):
+                    pass
+
+    async with Lock(redis, "stock"):
+        await assert_raises(LockError, NotAcquired)
+    own_server.call("SADD", "stock", "SKU-001")
+    await assert_raises(exceptions.ResponseError, StoreRejected)
+    own_server.kill()
+    await assert_raises(exceptions.ConnectionError, StoreUnavailable)
+
+
+async def test_nesting_is_refused(redis: Redis) -> None:
+    with pytest.raises(ConfigurationError, match="already holds"):
+        async with Lock(redis, "stock"), Lock(redis, "stock"):
+            pass
+
+
+async def assert_locks(redis: Any, *names: str | bytes) -> None:
+    for name in names:
+        async with redis.lock(name, lock_class=Lock) as lock:
+            await lock.term.renew()
+            assert await lock.owned()
+            assert not await redis.lock(name, lock_class=Lock).acquire(blocking_timeout=0.01, token="rival")
+        assert not await lock.locked()
+    await aclose(redis)
+
+
+async def test_any_key_is_a_name(redis: Redis) -> None:
+    await assert_locks(redis, "{user}:stock", "a{}b", "läger 7%", b"bytes", "x" * 500)
+
+
+async def test_cluster(shared_cluster: Cluster, name: str) -> None:
+    async with shared_cluster.client() as redis:
+        await assert_locks(redis, name, f"{{user}}:{name}")
+
+
+async def test_fakeredis() -> None:
+    async with FakeAsyncRedis(decode_responses=True) as redis:
+        await assert_locks(redis, "stock")
