@@ -1,7 +1,7 @@
 """A lock that a FastAPI route takes in its signature, such as one for each order. It needs FastAPI 0.121 or newer."""
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Annotated
 
@@ -32,12 +32,12 @@ def locked(
     identity: str | None = None,
     prefix: str | None = None,
     tokens: TokenSource | None = None,
-    listeners: Iterable[Listener] | None = None,
+    listeners: Sequence[Listener] | None = None,
 ) -> params.Depends:
     """Return a dependency that holds a `FencedLock` while the route runs, and gives it the term.
 
     The lock is released before the response is sent. The client gets 409 if others had the lock for the whole `wait`,
-    and 503 if the lock is lost, the store fails or a guard refuses a write. It gets 422 if its input makes no valid name.
+    and 503 if the lock is lost, the store fails or a guard refuses a write. An invalid name gives 422.
 
     Args:
         store: a client or a store, or a FastAPI dependency that gives one.
@@ -58,7 +58,8 @@ def locked(
     make_lock = partial(
         FencedLock, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, tokens=tokens, listeners=listeners
     )
-    make_lock(MemoryStore() if callable(store) else store, name)  # refuses bad arguments before the first request
+    # Refuse bad arguments now, rather than at the first request.
+    make_lock(MemoryStore() if callable(store) else store, "name" if callable(name) else name)
     get_store, get_name = _dependency("store", store), _dependency("name", name)
 
     async def hold(

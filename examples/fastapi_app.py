@@ -1,125 +1,119 @@
-"""A FastAPI service: all workers answer requests, one of them leads, and writes are fenced.
+"""A FastAPI shop: each order is paid under its own lock, in a fenced transaction, and one worker reports on them.
 
-    pip install fastapi uvicorn
-    uvicorn --app-dir examples fastapi_app:app --workers 4 --timeout-graceful-shutdown 5
+    pip install fastapi uvicorn "sqlalchemy[asyncio]" aiosqlite
+    uvicorn --app-dir examples fastapi_app:app --workers 3 --timeout-graceful-shutdown 5
 
+    curl -X POST 'localhost:8000/orders?total=100'
+    curl -X POST 'localhost:8000/orders/1/pay?amount=60'
     curl localhost:8000/leader
-    curl -N localhost:8000/leaders
-    curl -X PUT 'localhost:8000/stock/SKU-001?qty=95'
 
-To see a hand-over, look up the leader at /leader: the number after its host name is the process id. Send it SIGTERM. It
-finishes the current job, another worker takes over, and uvicorn starts a new one. The others keep answering requests.
-Without --timeout-graceful-shutdown, an open stream like /leaders would keep the old worker running.
+The leader's name ends with its process id. Send it SIGTERM, and another worker takes over.
 
-Environment variables: REDIS_URL; TTL (default 15) and EVERY (5), in seconds; DATABASE_URL, a PostgreSQL database (needs
-`pip install asyncpg`). Without DATABASE_URL, the stock is kept in SQLite, in the file STOCK (default stock.db).
+Set REDIS_URL and DATABASE_URL (postgresql+asyncpg://...) to use other servers than a local Redis and the file shop.db.
+For tests that need no server, see tests/examples/test_fastapi_app.py.
 """
 
-import asyncio
 import os
-import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
-from typing import Annotated, Any
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated
 
-from fastapi import FastAPI, HTTPException
-from fastapi.responses import StreamingResponse
+from fastapi import Depends, FastAPI, HTTPException
+from pydantic import PositiveInt
 from redis.asyncio import Redis
+from sqlalchemy import func, select
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from aioelect import Elector, FencedLock, LeaderChanged, StaleToken, Term, aclose
+from aioelect import Elector, FencedLock, Term
 from aioelect.fastapi import locked
-from aioelect.fencing import PostgresGuard, SqliteGuard
+from aioelect.fencing import PostgresGuard, add_fence_table
 
-SCHEMA = "CREATE TABLE IF NOT EXISTS stock (sku TEXT PRIMARY KEY, qty BIGINT, fence_token BIGINT)"
-ADD = "INSERT INTO stock (sku) VALUES ({}) ON CONFLICT DO NOTHING"
-
-Write = Callable[[Term, str, int], Awaitable[int]]
-
-
-async def work(term: Term) -> None:
-    """Runs beside the app while this worker leads. It is stopped before another worker can lead."""
-    async for _ in term.every(float(os.environ.get("EVERY", "5"))):
-        print(f"process {os.getpid()} does the leader's work with token {term.token}", flush=True)
-        await asyncio.sleep(0.1)  # replace this with your own job
-        print(f"process {os.getpid()} has done it", flush=True)
+redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
+engine = create_async_engine(os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///shop.db"))
+session_factory = async_sessionmaker(engine)
+elector = Elector(redis, "shop-report")
 
 
-@asynccontextmanager
-async def stock(redis: Redis) -> AsyncIterator[Write]:
-    """Give a function that writes a quantity together with the term's token. Writes with an older token are refused."""
-    if dsn := os.environ.get("DATABASE_URL"):
-        import asyncpg  # noqa: PLC0415 - only needed with PostgreSQL
+class Base(DeclarativeBase):
+    """Its metadata is what you give to Alembic."""
 
-        async with asyncpg.create_pool(dsn, min_size=1, max_size=4) as pool:
-            async with FencedLock(redis, "example-app-schema"):  # four workers start at the same time
-                await pool.execute(SCHEMA)
 
-            async def write(term: Term, sku: str, qty: int) -> int:
-                await pool.execute(ADD.format("$1"), sku)
-                return await PostgresGuard(pool).update(term, "stock", {"sku": sku}, {"qty": qty})
+class Order(Base):
+    """An order, which may be paid in parts."""
 
-            yield write
-    else:
-        with closing(sqlite3.connect(os.environ.get("STOCK", "stock.db"), isolation_level=None)) as db:
-            db.execute(SCHEMA)
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    due: Mapped[int]
 
-            async def write(term: Term, sku: str, qty: int) -> int:
-                db.execute(ADD.format("?"), (sku,))
-                return SqliteGuard(db).update(term, "stock", {"sku": sku}, {"qty": qty})
 
-            yield write
+add_fence_table(Base.metadata)
+
+
+async def report(term: Term) -> None:
+    """Runs in one worker at a time."""
+    async for _ in term.every(60):
+        async with session_factory() as session:
+            unpaid = await session.scalar(select(func.count()).where(Order.due > 0))
+        print(f"{term.identity}: {unpaid} unpaid orders", flush=True)
 
 
 @asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """Compete to lead while the app runs. At shutdown, finish the current job, and let another worker lead."""
-    redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
-    elector = Elector(redis, "example-app", ttl=float(os.environ.get("TTL", "15")))
-    try:
-        async with stock(redis) as write, elector.running(work):
-            app.state.redis, app.state.write, app.state.elector = redis, write, elector
-            yield
-    finally:
-        await aclose(redis)
-        await redis.aclose()
+async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    """Create the tables, one worker at a time, and campaign while the app runs."""
+    async with FencedLock(redis, "shop-schema"), engine.begin() as connection:
+        await connection.run_sync(Base.metadata.create_all)
+    async with elector.running(report):
+        yield
+    await engine.dispose()
 
+
+async def get_store() -> Redis:
+    """A dependency, so that tests can override it."""
+    return redis
+
+
+async def get_sessions() -> async_sessionmaker[AsyncSession]:
+    """A dependency, so that tests can override it."""
+    return session_factory
+
+
+async def order_name(order_id: int) -> str:
+    """The name of an order's lock."""
+    return f"order:{order_id}"
+
+
+Sessions = Annotated[async_sessionmaker[AsyncSession], Depends(get_sessions)]
+OrderLock = Annotated[Term, locked(get_store, order_name, wait=20)]
 
 app = FastAPI(lifespan=lifespan)
 
 
+@app.post("/orders")
+async def create_order(total: PositiveInt, sessions: Sessions) -> dict[str, int]:
+    """Create an order."""
+    async with sessions.begin() as session:
+        order = Order(due=total)
+        session.add(order)
+        await session.flush()
+        return {"id": order.id}
+
+
+@app.post("/orders/{order_id}/pay")
+async def pay(order_id: int, amount: PositiveInt, term: OrderLock, sessions: Sessions) -> dict[str, int]:
+    """Pay for an order. No payment is lost and none is too much, even if a worker freezes halfway."""
+    async with PostgresGuard(sessions).transaction(term) as session:
+        order = await session.get(Order, order_id)
+        if order is None:
+            raise HTTPException(404, "no such order")
+        if amount > order.due:
+            raise HTTPException(400, f"only {order.due} is due")
+        order.due -= amount
+        return {"due": order.due}
+
+
 @app.get("/leader")
-async def leader() -> dict[str, Any]:
-    """The leader, as this worker knows it. This sends no request to Redis, so call it as often as you like."""
-    elector: Elector = app.state.elector
-    known = elector.leader
-    return {
-        "asked": os.getpid(),
-        "is_leader": elector.is_leader,
-        "leader": known and known.identity,
-        "token": known and known.token,
-    }
-
-
-@app.get("/leaders")
-async def leaders() -> StreamingResponse:
-    """A stream with a line for each change of leader. It ends when the client disconnects."""
-
-    async def lines() -> AsyncIterator[str]:
-        async for event in app.state.elector:
-            if isinstance(event, LeaderChanged):
-                yield f"{event.leader.identity if event.leader else 'nobody'}\n"
-
-    return StreamingResponse(lines(), media_type="text/plain")
-
-
-StockLock = Annotated[Term, locked(lambda request: request.app.state.redis, "example-stock:{sku}", ttl=10)]
-
-
-@app.put("/stock/{sku}")
-async def put_stock(sku: str, qty: int, term: StockLock) -> dict[str, Any]:
-    """Write a quantity. Across all workers, only one request per article runs this at a time."""
-    try:
-        await app.state.write(term, sku, qty)
-    except StaleToken as error:  # a newer holder has written; uncaught, this would be a 503
-        raise HTTPException(409, "somebody else has changed this meanwhile: look again") from error
-    return {"sku": sku, "qty": qty, "token": term.token}
+async def leader() -> str | None:
+    """Say which worker leads."""
+    found = await elector.leader()
+    return found.identity if found else None

@@ -2,7 +2,7 @@
 
 import atexit
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -48,7 +48,7 @@ class Elector:
         identity: str | None = None,
         prefix: str | None = None,
         tokens: TokenSource | None = None,
-        listeners: Iterable[Listener] | None = None,
+        listeners: Sequence[Listener] | None = None,
     ) -> None:
         self._name = name
         self._make = partial(

@@ -43,7 +43,7 @@ def prepare(handle: Session | Connection) -> None:
 
 def load_expired(session: Session) -> None:
     """Load the session's objects again. Those whose rows are gone leave the session."""
-    for (cls, key, shard), _ in session.identity_map.items():
+    for cls, key, shard in list(session.identity_map.keys()):
         session.get(cls, key, identity_token=shard)
 
 

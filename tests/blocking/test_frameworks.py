@@ -1,0 +1,87 @@
+"""Celery with Django, and gunicorn."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from support.processes import running, spawn
+from support.servers import Server, free_port
+from support.wait import eventually_sync
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
+
+TASKS = """
+import os, time
+import django, redis
+from celery import Celery, signals
+from django.conf import settings
+from django.db import connection
+from aioelect.blocking import FencedLock
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+django.setup()
+app = Celery(broker=os.environ["URL"])
+app.conf.worker_proc_alive_timeout = 60
+client = redis.Redis.from_url(os.environ["URL"])
+lock = FencedLock(client, "stock", ttl=60)
+
+@app.task
+def increment():
+    with lock:
+        count = int(client.get("count") or 0)
+        time.sleep(0.01)
+        client.set("count", count + 1)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+    client.incr("done")
+
+@signals.worker_ready.connect
+def send(**_):
+    for _ in range(20):
+        increment.delay()
+"""
+
+WSGI = """
+import os
+from aioelect.blocking import Elector
+
+elector = Elector(os.environ["URL"], "jobs")
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [str(elector.is_leader).encode()]
+"""
+
+HOOK = """
+def post_worker_init(worker):
+    from wsgi import elector
+    elector.start()
+"""
+
+
+@pytest.mark.parametrize("pool", ["gevent", "prefork", "threads"])
+def test_celery_with_django(server: Server, tmp_path: Path, pool: str) -> None:
+    (tmp_path / "tasks.py").write_text(TASKS)
+    command = f"-m celery -A tasks worker -P {pool} -c 3 --without-mingle --without-gossip"
+    env = {**os.environ, "URL": f"redis://localhost:{server.port}"}  # a name, since resolving it takes a thread
+    with spawn([sys.executable, *command.split()], cwd=tmp_path, env=env) as worker:
+        try:
+            eventually_sync(lambda: server.call("GET", "done") == b"20", 90)
+        finally:
+            os.killpg(worker.pid, signal.SIGKILL)
+    assert server.call("GET", "count") == b"20"
+
+
+@pytest.mark.parametrize("start", ["at import", "in the hook"])
+def test_gunicorn_preload(server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str], start: str) -> None:
+    at_import, port = start == "at import", free_port()
+    (tmp_path / "wsgi.py").write_text(WSGI + "elector.start()" if at_import else WSGI)
+    (tmp_path / "gunicorn.conf.py").write_text("" if at_import else HOOK)
+    argv = [sys.executable, "-m", "gunicorn", "--preload", "--bind", f"127.0.0.1:{port}", "wsgi:app"]
+    with running(argv, port=port, cwd=tmp_path, env={**os.environ, "URL": server.url, "HOME": str(tmp_path)}):
+        eventually_sync(lambda: httpx.get(f"http://127.0.0.1:{port}", timeout=60).text == str(not at_import), 60)
+    assert ("post_worker_init hook" in capfd.readouterr().err) == at_import

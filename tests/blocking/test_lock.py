@@ -1,0 +1,145 @@
+"""Locks, semaphores and electors in threads."""
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+
+import pytest
+from redis import Redis, Sentinel
+
+from aioelect import ConfigurationError, LeaseLost, NotAcquired
+from aioelect.blocking import Elector, FencedLock, Semaphore
+from aioelect.events import Ended, Event, Renewed
+from aioelect.stores import MemoryStore
+from support.servers import Server
+from support.topologies import SentinelGroup
+from support.wait import eventually_sync
+
+# Connections of the background loop outlive a test, so these tests stay away from the shared server.
+
+
+def test_one_thread_at_a_time(own_server: Server) -> None:
+    lock, tokens = FencedLock(own_server.url, "stock"), []
+
+    def work(_: int) -> None:
+        with lock as term:
+            tokens.append(term.token)
+            time.sleep(0.002)
+            tokens.append(term.token)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(20)))
+    assert tokens == sorted(tokens)
+    assert len(set(tokens)) == 20
+
+
+def test_renewal_and_loss(own_server: Server) -> None:
+    events: list[Event] = []
+    lock = FencedLock(own_server.url, "stock", ttl=4, listeners=[events.append])
+    with pytest.raises(LeaseLost), lock as term:
+        eventually_sync(lambda: any(isinstance(event, Renewed) for event in events), 30)
+        own_server.call("FLUSHALL")
+        eventually_sync(lambda: not term.is_valid, 30)
+        with pytest.raises(NotAcquired):  # even now, no other thread of this process gets in
+            FencedLock(own_server.url, "stock", wait=0.2).acquire()
+        assert not any(isinstance(event, Ended) for event in events)
+
+
+def test_own_error_wins_over_a_loss(own_server: Server) -> None:
+    with pytest.raises(KeyError), FencedLock(own_server.url, "stock"):
+        own_server.call("FLUSHALL")
+        raise KeyError
+
+
+def test_not_reentrant() -> None:
+    store = MemoryStore()
+    lock = FencedLock(store, "stock", wait=60)
+    with lock as term:
+        for again in (lock, FencedLock(store, "stock")):
+            with pytest.raises(ConfigurationError, match="not reentrant"):
+                again.acquire()
+        term.check()
+
+
+def test_only_the_holder_releases() -> None:
+    lock = FencedLock(MemoryStore(), "stock")
+    term = lock.acquire()
+    with ThreadPoolExecutor() as pool, pytest.raises(ConfigurationError):
+        pool.submit(lock.release).result()
+    term.check()
+    lock.release()
+    assert not term.is_valid
+
+
+def test_block_may_end_in_another_thread() -> None:
+    lock = FencedLock(MemoryStore(), "stock")
+    with ThreadPoolExecutor() as pool:
+        term = pool.submit(lock.__enter__).result()
+    lock.__exit__(None, None, None)
+    assert not term.is_valid
+
+
+def test_each_block_releases_its_own_permit() -> None:
+    semaphore, contexts = Semaphore(MemoryStore(), "api", 2, wait=0), [Context(), Context()]
+    terms = [context.run(semaphore.__enter__) for context in contexts]
+    with pytest.raises(NotAcquired):
+        semaphore.acquire()
+    with pytest.raises(ConfigurationError, match="nothing was released"):
+        semaphore.__exit__(None, None, None)
+    for context, term in zip(contexts, terms, strict=True):
+        term.check()
+        context.run(semaphore.__exit__, None, None, None)
+        assert not term.is_valid
+
+
+def test_generator_closed_in_the_background_thread() -> None:
+    store = MemoryStore()
+
+    def rows() -> Iterator[None]:
+        with FencedLock(store, "stock"):
+            yield
+
+    generators = [rows()]
+    next(generators[0])
+    with FencedLock(store, "other", listeners=[lambda _: generators.clear()]), FencedLock(store, "stock", wait=30):
+        pass
+
+
+def test_client_settings_are_kept(own_server: Server) -> None:
+    own_server.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all")
+    client = Redis("127.0.0.1", own_server.port, db=3, username="app", password="secret", decode_responses=True)
+    with client, FencedLock(client, "stock"):
+        assert "user=app" in str(own_server.call("CLIENT", "LIST"))
+        assert client.dbsize()
+
+
+def test_sentinel_failover(sentinel: SentinelGroup) -> None:
+    addresses = [("127.0.0.1", one.port) for one in sentinel.sentinels]
+    client = Sentinel(addresses).master_for(sentinel.name)  # type: ignore[no-untyped-call,unused-ignore]
+    with FencedLock(client, "before"):
+        pass
+    sentinel.master.kill()
+    with FencedLock(client, "after", wait=50):
+        assert sentinel.replica.call("KEYS", "*after*")
+
+
+def test_bad_url_is_not_shown() -> None:
+    with pytest.raises(ConfigurationError) as caught:
+        FencedLock("redis://app:secret/@localhost", "stock")
+    assert "secret" not in str(caught.value)
+
+
+def test_elector_hands_over() -> None:
+    store = MemoryStore()
+    first, second = Elector(store, "jobs", ttl=600), Elector(store, "jobs", ttl=600)
+    first.start()
+    eventually_sync(lambda: first.is_leader, 30)
+    with second:
+        assert second.term is None
+        first.stop()
+        first.stop()
+        eventually_sync(lambda: second.is_leader, 30)
+        assert first.term is None
+    with first:
+        eventually_sync(lambda: first.is_leader, 30)

@@ -1,0 +1,122 @@
+"""Forks, signals and the end of the process."""
+
+import textwrap
+
+import pytest
+
+from support.processes import Child
+from support.servers import Server
+
+PRELUDE = """
+import gc, signal, threading, time, warnings
+from aioelect import NotAcquired
+from aioelect.blocking import Elector, FencedLock
+warnings.filterwarnings("ignore", ".*multi-threaded")
+url = sys.argv[1]
+"""
+
+
+async def run(server: Server, script: str, before: str = "") -> None:
+    with Child(textwrap.dedent(before) + PRELUDE + textwrap.dedent(script), [server.url]) as child:
+        code = await child.exited(50)
+    assert (code, child.stderr) == (0, "")
+
+
+def is_held(server: Server, name: str) -> bool:
+    return bool(server.call("EXISTS", f"aioelect:{{{name}}}"))
+
+
+async def test_forked_child_holds_nothing(server: Server) -> None:
+    script = """
+        lock = FencedLock(url, "stock", ttl=60, wait=0)
+        with lock as term:
+            if os.fork() == 0:
+                assert not term.is_valid
+                with FencedLock(url, "other"):
+                    gc.collect()
+                try:
+                    lock.acquire()
+                except NotAcquired:
+                    sys.exit(7)  # through the parent's block
+            assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
+    """
+    await run(server, script)
+
+
+async def test_exit_releases_no_lock_in_use(server: Server) -> None:
+    script = """
+        def work():
+            with FencedLock(url, "stock", ttl=600):
+                entered.set()
+                time.sleep(600)
+
+        def rows():
+            with FencedLock(url, "rows"):
+                yield
+
+        entered, abandoned = threading.Event(), rows()
+        for _ in range(2):
+            threading.Thread(target=work, daemon=True).start()
+        next(abandoned)
+        entered.wait()
+    """
+    await run(server, script)
+    assert is_held(server, "stock")
+
+
+async def test_exit_stops_an_elector(server: Server) -> None:
+    script = """
+        elector = Elector(url, "jobs", ttl=600)
+        elector.start()
+        while not elector.is_leader:
+            time.sleep(0.01)
+    """
+    await run(server, script)
+    assert not is_held(server, "jobs")
+
+
+@pytest.mark.parametrize("how", ["tokens=slow_tokens", "listeners=[interrupt]"], ids=["acquiring", "acquired"])
+async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
+    script = f"""
+        import asyncio
+        interrupted = threading.Event()
+
+        def on_signal(*_):
+            signal.signal(signal.SIGINT, lambda *_: None)
+            raise KeyboardInterrupt
+
+        def interrupt(_):
+            while not interrupted.wait(0.2):
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        async def slow_tokens(name):
+            interrupt(name)
+            await asyncio.sleep(600)
+
+        signal.signal(signal.SIGINT, on_signal)
+        try:
+            FencedLock(url, "stock", ttl=600, {how}).acquire()
+        except KeyboardInterrupt:
+            interrupted.set()
+        with FencedLock(url, "stock"):
+            pass
+    """
+    await run(server, script)
+
+
+async def test_without_unix_clocks_and_fork(server: Server) -> None:
+    as_on_windows = """
+        import time
+        for name in dir(time):
+            if name.lower().startswith("clock_"):
+                delattr(time, name)
+        del os.fork, os.register_at_fork
+    """
+    script = """
+        import aioelect.metrics, aioelect.redispy, aioelect.stores, aioelect.testing
+        with FencedLock(url, "stock") as term, Elector(url, "jobs") as elector:
+            while not elector.is_leader:
+                time.sleep(0.01)
+            term.check()
+    """
+    await run(server, script, as_on_windows)

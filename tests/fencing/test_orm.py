@@ -1,0 +1,187 @@
+"""The async and the blocking guard with SQLAlchemy's ORM, on PostgreSQL and SQLite."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy import Engine, ForeignKey, MetaData, NullPool, create_engine, select, text
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload, sessionmaker
+
+from aioelect import ConfigurationError, FencedLock, NotHeld, StaleToken, blocking
+from aioelect.fencing import PostgresGuard, TransactionTimeout, add_fence_table, fence_table
+from aioelect.stores import MemoryStore
+
+Sessions = async_sessionmaker[AsyncSession]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Item(Base):
+    __tablename__ = "items"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"))
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    paid: Mapped[int] = mapped_column(default=0)
+    items: Mapped[list[Item]] = relationship()
+
+
+fences = add_fence_table(Base.metadata)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.full)])
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
+    if request.param == "sqlite":
+        engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    else:
+        engine = create_engine(request.getfixturevalue("postgres").replace("://", "+psycopg://"))
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add(Order(id=1))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+async def async_engine(engine: Engine) -> AsyncIterator[AsyncEngine]:
+    driver = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}[engine.name]
+    async_engine = create_async_engine(engine.url.set(drivername=driver))
+    yield async_engine
+    await async_engine.dispose()
+
+
+@pytest.fixture
+def sessions(async_engine: AsyncEngine) -> Sessions:
+    return async_sessionmaker(async_engine, expire_on_commit=False)
+
+
+def paid(engine: Engine) -> int:
+    with Session(engine) as session:
+        return session.get_one(Order, 1).paid
+
+
+@pytest.mark.parametrize("commit_first", [False, True])
+async def test_loaded_objects_are_fresh(sessions: Sessions, engine: Engine, commit_first: bool) -> None:
+    lock, loaded = FencedLock(MemoryStore(), "order:1"), asyncio.Barrier(2)
+
+    async def increment() -> None:
+        async with sessions() as session:
+            order = (await session.scalars(select(Order).options(selectinload(Order.items)))).one()
+            if commit_first:
+                await session.commit()
+            await loaded.wait()
+            async with lock as term, PostgresGuard(session).transaction(term):
+                order.paid += 1
+                order.items.append(Item())
+                assert len(order.items) == order.paid
+
+    await asyncio.gather(increment(), increment())
+    assert paid(engine) == 2
+
+
+async def test_deleted_objects_are_gone(sessions: Sessions) -> None:
+    async with sessions() as session:
+        order = await session.get_one(Order, 1)
+        async with PostgresGuard(sessions).transaction(1, resource="order:1") as other:
+            await other.delete(await other.get(Order, 1))
+        async with PostgresGuard(session).transaction(2, resource="order:1"):
+            assert order not in session
+
+
+@pytest.mark.parametrize("state", ["pending", "pending after commit", "flushed"])
+async def test_earlier_writes_are_refused_and_kept(sessions: Sessions, engine: Engine, state: str) -> None:
+    async with sessions() as session:
+        order = await session.get_one(Order, 1)
+        if state == "pending after commit":
+            await session.commit()
+        order.paid = 5
+        if state == "flushed":
+            await session.flush()
+        with pytest.raises(ConfigurationError, match="move them into"):
+            await PostgresGuard(session).admit("order:1", 1)
+        assert paid(engine) == 0
+        await session.commit()
+    assert paid(engine) == 5
+
+
+async def test_no_writes_after_an_early_commit(sessions: Sessions) -> None:
+    with pytest.raises(InvalidRequestError):
+        async with PostgresGuard(sessions).transaction(1, resource="order:1") as session:
+            await session.commit()
+            await session.execute(text("UPDATE orders SET paid = 1"))
+
+
+async def test_autocommit_is_refused(engine: Engine, async_engine: AsyncEngine) -> None:
+    with pytest.raises(ConfigurationError, match="AUTOCOMMIT"):
+        await PostgresGuard(async_engine.execution_options(isolation_level="AUTOCOMMIT")).admit("order:1", 1)
+    guard = blocking.PostgresGuard(sessionmaker(engine.execution_options(isolation_level="AUTOCOMMIT")))
+    with pytest.raises(ConfigurationError, match="AUTOCOMMIT"), guard.transaction(1, resource="order:1"):
+        pytest.fail("the block ran")
+
+
+def test_blocking_guard(engine: Engine) -> None:
+    guard = blocking.PostgresGuard(sessionmaker(engine))
+    with Session(engine, expire_on_commit=False) as own:
+        order = own.get_one(Order, 1)
+        with guard.transaction(33, resource="order:1") as session:
+            session.get_one(Order, 1).paid += 1
+        with blocking.PostgresGuard(own).transaction(34, resource="order:1"):
+            order.paid += 1
+    with pytest.raises(StaleToken), guard.transaction(33, resource="order:1"):
+        pytest.fail("the block ran")
+    assert paid(engine) == 2
+
+
+def test_blocking_guard_checks_before_commit(engine: Engine) -> None:
+    lock = blocking.FencedLock(MemoryStore(), "order:1")
+    with pytest.raises(NotHeld), blocking.PostgresGuard(sessionmaker(engine)).transaction(lock.acquire()) as session:
+        session.get_one(Order, 1).paid += 1
+        lock.release()
+    assert paid(engine) == 0
+
+
+def test_blocking_timeout(stocked: str) -> None:
+    engine = create_engine(stocked.replace("://", "+psycopg://"), poolclass=NullPool)
+    guard = blocking.PostgresGuard(sessionmaker(engine))
+    with pytest.raises(TransactionTimeout), guard.transaction(1, resource="stock", timeout=0.2) as session:
+        session.execute(text("SELECT pg_sleep(600)"))
+
+
+def test_wrong_guard_names_the_right_one() -> None:
+    with pytest.raises(ConfigurationError, match=r"blocking\.PostgresGuard"):
+        PostgresGuard(Session())
+
+
+async def test_prune(engine: Engine, sessions: Sessions) -> None:
+    rows = [{"resource": str(days), "token": 1, "seen_at": datetime.now(UTC) - timedelta(days)} for days in (0, 3, 8)]
+    with engine.begin() as connection:
+        connection.execute(fences.insert(), rows)
+    assert await PostgresGuard(sessions).prune() == 1
+    assert blocking.PostgresGuard(sessionmaker(engine)).prune(timedelta(days=2)) == 1
+    with pytest.raises(ConfigurationError, match="older_than"):
+        await PostgresGuard(sessions).prune(60)
+    with engine.connect() as connection:
+        assert connection.scalars(select(fences.c.resource)).all() == ["0"]
+
+
+def test_alembic(postgres: str) -> None:
+    metadata = MetaData()
+    add_fence_table(metadata)
+    with create_engine(postgres.replace("://", "+psycopg://"), poolclass=NullPool).begin() as connection:
+        context = MigrationContext.configure(connection)
+        assert [(step, table.name) for step, table in compare_metadata(context, metadata)] == [
+            ("add_table", "aioelect_fence")
+        ]
+        connection.execute(text(fence_table()))
+        assert compare_metadata(context, metadata) == []

@@ -1,0 +1,279 @@
+"""PostgresGuard and PostgresSequence, through each driver."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import anyio
+import asyncpg
+import psycopg
+import pytest
+from psycopg.rows import dict_row
+from psycopg_pool import AsyncConnectionPool
+from redis.asyncio import Redis
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker, create_async_engine
+
+from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StaleToken
+from aioelect.fencing import PostgresGuard, PostgresSequence, TransactionTimeout, fence_trigger
+from aioelect.stores import MemoryStore
+from support.postgres import execute
+from support.wait import eventually
+
+Guard = PostgresGuard[Any]
+
+POOLS = ["asyncpg-pool", "psycopg-pool", "asyncpg-sessionmaker", "psycopg-engine"]
+SINGLES = ["asyncpg-connection", "psycopg-connection", "psycopg-session", "asyncpg-core"]
+pools = pytest.mark.parametrize("kind", POOLS)
+singles = pytest.mark.parametrize("kind", SINGLES)
+all_kinds = pytest.mark.parametrize("kind", POOLS + SINGLES)
+
+
+@pytest.fixture
+def kind() -> str:
+    return "asyncpg-pool"
+
+
+@pytest.fixture
+async def target(stocked: str, kind: str) -> AsyncIterator[Any]:
+    driver, form = kind.split("-")
+    engine = create_async_engine(stocked.replace("://", f"+{driver}://"))
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(engine.dispose)
+        match driver, form:
+            case "asyncpg", "pool":
+                yield await stack.enter_async_context(asyncpg.create_pool(stocked, min_size=0))
+            case "psycopg", "pool":
+                yield await stack.enter_async_context(AsyncConnectionPool(stocked, min_size=2, open=False))
+            case "asyncpg", "connection":
+                connection = await asyncpg.connect(stocked)
+                stack.push_async_callback(connection.close)
+                yield connection
+            case "psycopg", "connection":
+                yield await stack.enter_async_context(
+                    await psycopg.AsyncConnection.connect(stocked, row_factory=dict_row)
+                )
+            case _, "session":
+                yield await stack.enter_async_context(AsyncSession(engine))
+            case _, "core":
+                yield await stack.enter_async_context(engine.connect())
+            case _:
+                yield engine if form == "engine" else async_sessionmaker(engine)
+
+
+@pytest.fixture
+def guard(target: Any) -> Guard:
+    return PostgresGuard(target)
+
+
+async def run(handle: Any, sql: str) -> None:
+    statement: Any = text(sql) if isinstance(handle, AsyncSession | AsyncConnection) else sql
+    await handle.execute(statement)
+
+
+def quantity(url: str) -> int:
+    return int(execute(url, "SELECT qty FROM stock")[0][0])
+
+
+async def session_waits(url: str, event: str) -> None:
+    sql = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = %s"
+    await eventually(lambda: execute(url, sql, event), 30)
+
+
+@all_kinds
+async def test_older_token_is_refused(guard: Guard, stocked: str) -> None:
+    for _ in range(2):
+        async with guard.transaction(2**62, resource="stock") as handle:
+            await run(handle, "UPDATE stock SET qty = qty - 5")
+    with pytest.raises(StaleToken) as caught:
+        async with guard.transaction(2**62 - 1, resource="stock"):
+            pytest.fail("the block ran")
+    assert (caught.value.resource, caught.value.token, caught.value.newest) == ("stock", 2**62 - 1, 2**62)
+    await guard.admit("other", 1)
+    assert quantity(stocked) == 90
+
+
+@all_kinds
+async def test_loss_aborts_the_statement(guard: Guard, stocked: str, redis: Redis) -> None:
+    async def lose() -> None:
+        await session_waits(stocked, "PgSleep")
+        await redis.flushall()
+        await term.renew()
+
+    with pytest.raises(LeaseLost):
+        async with FencedLock(redis, "stock", ttl=60) as term, guard.transaction(term, timeout=600) as handle:
+            await run(handle, "UPDATE stock SET qty = 0")
+            term.start_soon(lose)
+            await run(handle, "SELECT pg_sleep(600)")
+    assert execute(stocked, "SELECT qty FROM stock FOR UPDATE") == [(100,)]
+
+
+@singles
+async def test_cancelled_scope_rolls_back(guard: Guard, stocked: str) -> None:
+    with anyio.CancelScope() as scope:
+        async with guard.transaction(2, resource="stock") as handle:
+            await run(handle, "UPDATE stock SET qty = 0")
+            scope.cancel()
+            await anyio.sleep_forever()
+    await guard.admit("stock", 1)
+    assert quantity(stocked) == 100
+
+
+@pools
+async def test_failed_rollback_hides_no_error(guard: Guard, stocked: str) -> None:
+    with pytest.raises(KeyError):
+        async with guard.transaction(1, resource="stock"):
+            others = "pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'"
+            assert execute(stocked, f"SELECT pg_terminate_backend(pid, 30000) FROM {others}")
+            raise KeyError
+
+
+async def test_ended_term_commits_nothing(guard: Guard, stocked: str) -> None:
+    term = await FencedLock(MemoryStore(), "stock").acquire()
+    with pytest.raises(NotHeld):
+        async with guard.transaction(term) as handle:
+            await run(handle, "UPDATE stock SET qty = 0")
+            await term.release()
+    assert quantity(stocked) == 100
+
+
+async def test_term_is_checked_after_the_wait(guard: Guard, stocked: str) -> None:
+    term = await FencedLock(MemoryStore(), "stock", ttl=60).acquire()
+
+    async def write() -> None:
+        with pytest.raises(NotHeld):
+            async with guard.transaction(term):
+                pytest.fail("the block ran")
+
+    async with asyncio.TaskGroup() as group, guard.transaction(term.token, resource="stock"):
+        group.create_task(write())
+        await session_waits(stocked, "transactionid")
+        await term.release()
+
+
+async def test_transactions_take_turns(guard: Guard, stocked: str) -> None:
+    async def take_one() -> None:
+        async with guard.transaction(1, resource="stock") as connection:
+            await connection.execute(
+                "UPDATE stock SET qty = $1", await connection.fetchval("SELECT qty - 1 FROM stock")
+            )
+
+    await asyncio.gather(*(take_one() for _ in range(20)))
+    assert quantity(stocked) == 80
+
+
+async def test_transaction_may_outlast_the_ttl(guard: Guard, stocked: str) -> None:
+    async with FencedLock(MemoryStore(), "stock", ttl=4) as term, guard.transaction(term) as handle:
+        await asyncio.sleep(5)
+        await run(handle, "UPDATE stock SET qty = 95")
+    assert quantity(stocked) == 95
+
+
+@pools
+@pytest.mark.parametrize("then", ["commit", "write"])
+async def test_timeout_frees_the_resource(guard: Guard, stocked: str, then: str) -> None:
+    with pytest.raises(TransactionTimeout, match=r"timeout=0\.5"):
+        async with guard.transaction(33, resource="stock", timeout=0.5) as handle:
+            await run(handle, "UPDATE stock SET qty = 120")
+            await guard.admit("stock", 34)
+            if then == "write":
+                await run(handle, "UPDATE stock SET qty = 121")
+    assert quantity(stocked) == 100
+
+
+@pools
+async def test_timeout_covers_the_wait(guard: Guard) -> None:
+    async with guard.transaction(33, resource="stock", timeout=600):
+        with pytest.raises(TransactionTimeout):
+            async with guard.transaction(34, resource="stock", timeout=0.2):
+                pytest.fail("the block ran")
+
+
+@pytest.mark.parametrize("kind", ["asyncpg-connection"])
+class TestServerSettings:
+    @pytest.mark.parametrize("before", ["0", "1h"])
+    async def test_statements_do_not_extend_the_timeout(self, guard: Guard, target: Any, before: str) -> None:
+        await target.execute(f"SET transaction_timeout = '{before}'")
+        with pytest.raises(TransactionTimeout):
+            async with guard.transaction(1, resource="stock", timeout=0.5):
+                while True:
+                    await target.execute("SELECT pg_sleep(0.01)")
+
+    async def test_stricter_timeouts_stay(self, guard: Guard, target: Any) -> None:
+        show = "SELECT current_setting('lock_timeout'), current_setting('statement_timeout')"
+        await target.execute("SET lock_timeout = '1500ms'")
+        async with guard.transaction(1, resource="stock"):
+            assert tuple(await target.fetchrow(show)) == ("1500ms", "30s")
+        assert tuple(await target.fetchrow(show)) == ("1500ms", "0")
+
+    async def test_dead_client_leaves_no_lock(self, guard: Guard, target: Any, stocked: str) -> None:
+        with pytest.raises(asyncpg.ConnectionDoesNotExistError):
+            async with guard.transaction(1, resource="stock", timeout=600):
+                statement = asyncio.create_task(target.execute("SELECT pg_sleep(600)"))
+                await session_waits(stocked, "PgSleep")
+                target.terminate()
+                await statement
+        execute(stocked, "INSERT INTO aioelect_fence VALUES ('stock', 2)")
+
+
+@singles
+async def test_open_transaction_is_refused(guard: Guard) -> None:
+    async with guard.transaction(1, resource="stock"):
+        with pytest.raises(ConfigurationError, match="already open"):
+            await guard.admit("other", 1)
+
+
+@pools
+async def test_missing_fence_table(target: Any) -> None:
+    with pytest.raises(ConfigurationError, match="fence_table"):
+        await PostgresGuard(target, table="missing").admit("stock", 1)
+
+
+@pools
+async def test_update(guard: Guard, stocked: str) -> None:
+    for qty in (96, 95):
+        assert await guard.update(34, "public.stock", {"sku": "a"}, {"qty": qty}) == 1
+    assert await guard.update(34, "stock", {"sku": "missing"}, {"qty": 0}) == 0
+    with pytest.raises(StaleToken, match="33 is older than 34"):
+        await guard.update(33, "stock", {"sku": "a"}, {"qty": 120})
+    assert quantity(stocked) == 95
+
+
+@singles
+async def test_update_joins_your_transaction(guard: Guard, stocked: str) -> None:
+    with pytest.raises(KeyError):
+        async with guard.transaction(1, resource="stock"):
+            await guard.update(1, "stock", {"sku": "a"}, {"qty": 0})
+            raise KeyError
+    assert quantity(stocked) == 100
+
+
+@pools
+async def test_trigger(guard: Guard, stocked: str) -> None:
+    execute(stocked, fence_trigger("stock") * 2)
+    execute(stocked, "UPDATE stock SET fence_token = 34")
+    with pytest.raises(StaleToken, match="stock: token 33 is older than 34"):
+        async with guard.transaction(33, resource="other") as handle:
+            await run(handle, "UPDATE stock SET fence_token = 33")
+
+
+@pools
+async def test_prune_spares_rows_in_use(guard: Guard, stocked: str) -> None:
+    execute(stocked, "INSERT INTO aioelect_fence SELECT unnest('{old,busy}'::text[]), 1, now() - interval '8 days'")
+    async with guard.transaction(2, resource="busy"):
+        assert await guard.prune() == 1
+    assert await guard.prune() == 0
+
+
+@pools
+async def test_sequence_outlives_the_store(target: Any) -> None:
+    for expected in (1, 2):
+        async with FencedLock(MemoryStore(), "stock", tokens=PostgresSequence(target)) as term:
+            assert term.token == expected
+
+
+def test_unsupported_target() -> None:
+    with pytest.raises(ConfigurationError, match="target is a str") as caught:
+        PostgresGuard("postgresql://app:secret@localhost")
+    assert "secret" not in str(caught.value)

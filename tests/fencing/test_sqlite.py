@@ -1,0 +1,86 @@
+"""SqliteGuard, and the arguments that all guards share."""
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from aioelect import ConfigurationError, FencedLock, NotHeld, Semaphore, StaleToken
+from aioelect.fencing import SqliteGuard
+from aioelect.stores import MemoryStore
+
+
+@pytest.fixture
+def db() -> Iterator[sqlite3.Connection]:
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.row_factory = lambda _, row: {"value": row[0]}
+        db.execute("CREATE TABLE stock AS SELECT 'a' AS sku, 100 AS qty, NULL AS fence_token")
+        yield db
+
+
+def quantity(db: sqlite3.Connection) -> int:
+    assert not db.in_transaction
+    return int(db.execute("SELECT qty FROM stock").fetchone()["value"])
+
+
+def test_update(db: sqlite3.Connection) -> None:
+    guard = SqliteGuard(db)
+    assert guard.update(34, "stock", {"sku": "a"}, {"qty": 95}) == 1
+    assert guard.update(34, "stock", {"sku": "missing"}, {"qty": 0}) == 0
+    with pytest.raises(StaleToken, match="33 is older than 34"):
+        guard.update(33, "stock", {"sku": "a"}, {"qty": 120})
+    assert quantity(db) == 95
+
+
+def test_transaction(db: sqlite3.Connection) -> None:
+    guard = SqliteGuard(db)
+    with guard.transaction(34, resource="stock"):
+        db.execute("UPDATE stock SET qty = 95")
+        with pytest.raises(ConfigurationError, match="already open"), guard.transaction(34, resource="stock"):
+            pytest.fail("the block ran")
+    with pytest.raises(StaleToken), guard.transaction(33, resource="stock"):
+        pytest.fail("the block ran")
+    assert quantity(db) == 95
+
+
+async def test_ended_term_commits_nothing(db: sqlite3.Connection) -> None:
+    guard, term = SqliteGuard(db), await FencedLock(MemoryStore(), "stock").acquire()
+    with pytest.raises(NotHeld), guard.transaction(term):
+        guard.update(term, "stock", {"sku": "a"}, {"qty": 0})
+        await term.release()
+    assert quantity(db) == 100
+
+
+async def test_each_permit_has_its_own_fence(db: sqlite3.Connection) -> None:
+    guard, semaphore = SqliteGuard(db), Semaphore(MemoryStore(), "api", 3)
+    terms = [await semaphore.acquire() for _ in range(3)]
+    for term in reversed(terms):
+        with guard.transaction(term):
+            pass
+        await term.release()
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"term": 0},
+        {"term": True},
+        {"term": "34"},
+        {"term": 2**63},
+        {"table": 'a"; --'},
+        {"where": {}},
+        {"values": {"a b": 1}},
+    ],
+    ids=str,
+)
+def test_bad_arguments(db: sqlite3.Connection, wrong: dict[str, Any]) -> None:
+    arguments: dict[str, Any] = {"term": 1, "table": "stock", "where": {"sku": "a"}, "values": {}} | wrong
+    with pytest.raises(ConfigurationError):
+        SqliteGuard(db).update(**arguments)
+
+
+def test_bare_token_needs_a_resource(db: sqlite3.Connection) -> None:
+    with pytest.raises(ConfigurationError, match="resource"), SqliteGuard(db).transaction(1):
+        pytest.fail("the block ran")
