@@ -67,7 +67,7 @@ class Metrics:
 
 
 class MultiProcessCollector(multiprocess.MultiProcessCollector):
-    """Use this instead of prometheus-client's class, so that a killed or blocked worker stops counting as the leader."""
+    """Use this instead of prometheus-client's class, so that a killed or blocked worker stops counting as leader."""
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics of all workers."""

@@ -1,9 +1,9 @@
 """What the store knows about a job: one JSON record, changed only by compare-and-set. Its times are in UTC."""
 
 import json
-from dataclasses import asdict, dataclass, fields, is_dataclass
+from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
-from typing import Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 from aioelect._core import checks
 from aioelect.errors import StoreRejected
@@ -97,12 +97,12 @@ def _load(cls: type[T], data: object) -> T:
     """Build a dataclass from JSON, checking each field against its annotation."""
     if not isinstance(data, dict):
         raise ValueError("not a JSON object")  # noqa: TRY004 - as json.loads does for bad input
-    values = {}
+    values: dict[str, Any] = {}
     for field in fields(cls):
         value, allowed = data.get(field.name), get_args(field.type) or (field.type,)
         if datetime in allowed and isinstance(value, str):
             value = datetime.fromisoformat(value).astimezone(UTC)
-        elif is_dataclass(allowed[0]) and value is not None:
+        elif allowed[0] in (Attempt, LastRun) and value is not None:
             value = _load(allowed[0], value)
         if (value if get_origin(field.type) is Literal else type(value)) not in allowed:
             raise ValueError(f"bad {field.name}")

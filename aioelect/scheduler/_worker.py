@@ -102,7 +102,7 @@ class Worker:
                 await term.renew()  # or is it we who have lost the lock?
                 error = LeaseLost(f"{attempt.identity} died or lost the lock during the run", name=term.name)
                 await self._end(term, attempt, Result("crashed", None, error))
-            elif term.stopping or _rules.seconds_until_due(self._job, record, now) > 0:
+            elif self._campaign.stopped or _rules.seconds_until_due(self._job, record, now) > 0:
                 break
             elif await self._write(begun := _rules.begin(self._job, record, now, term.identity, term.granted.token)):
                 return begun.attempt

@@ -1,16 +1,9 @@
-# Alerts on what aioelect exports. Check: promtool check rules aioelect.rules.yml; tests: promtool test rules aioelect.rules.test.yml
+# Alerts for aioelect. They expect a scrape at least every 30 s, and clocks that agree within about a second.
 #
-# Who leads is read from leader_election_leads_until_timestamp_seconds, compared with the time of its own scrape. That is right
-# at any scrape interval, and also for a dead worker whose files a live one reports. The clocks of Prometheus and of your
-# instances must agree within a second or so.
+# An instance leads if its leads_until timestamp is later than the scrape. Unlike is_leader, that is right even for a
+# dead worker whose files another worker reports. An election counts if somebody has campaigned in the last hour.
 #
-# Alerts about leaders only look at names that an elector has competed for in the last hour. Locks may be held by nobody, or by
-# many, since all of them share the name "_locks". A term may last as long as it likes.
-#
-# Each "for" is meant for scrapes every 30 s or more often. "Two leaders" needs more than one scrape interval, since a hand-over
-# between two scrapes looks like two leaders.
-#
-# "unless ... offset" catches a counter that begins at 1: increase() doesn't see the first value of a series.
+# "unless ... offset" catches a counter whose first scraped value is 1, which increase() would miss.
 groups:
   - name: aioelect
     rules:
@@ -20,10 +13,10 @@ groups:
             leader_election_leads_until_timestamp_seconds > timestamp(leader_election_leads_until_timestamp_seconds)
           )
           or
-          0 * max by (name) (max_over_time(leader_election_candidates[1h]) > 0)
+          0 * max by (name) (max_over_time(leader_election_campaigns[1h]) > 0)
 
       - alert: AioelectNobodyLeads
-        # For more than 2 ttl, each election by its own.
+        # For more than twice the election's ttl.
         expr: |
           (
             time() - max by (name) (last_over_time(leader_election_leads_until_timestamp_seconds[1h]) > 0)
@@ -34,7 +27,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.name }}: nobody has led for {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#nobody-leads
+          runbook: docs/operations/monitoring.md#nobody-leads
 
       - alert: AioelectNobodyLedYet
         # There is no last leader to count from.
@@ -45,21 +38,22 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.name }}: copies compete, but none has led yet"
-          runbook: docs/operations.md#nobody-leads
+          summary: "{{ $labels.name }}: instances campaign, but none has led yet"
+          runbook: docs/operations/monitoring.md#nobody-leads
 
       - alert: AioelectTwoLeaders
+        # A hand-over between two scrapes looks like two leaders for a moment.
         expr: |
           name:leader_election_leaders:count > 1
-          and on (name) max by (name) (max_over_time(leader_election_candidates[1h])) > 0
+          and on (name) max by (name) (max_over_time(leader_election_campaigns[1h])) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.name }}: {{ $value }} copies lead at the same time"
-          runbook: docs/operations.md#two-leaders
+          summary: "{{ $labels.name }}: {{ $value }} instances lead at the same time"
+          runbook: docs/operations/monitoring.md#two-leaders
 
-      - alert: AioelectClaimTaken
+      - alert: AioelectLockTaken
         # A split brain is often shorter than a scrape interval: this is its trace.
         expr: |
           sum by (name) (increase(leader_election_terms_ended_total{reason="taken"}[15m])) > 0
@@ -68,18 +62,18 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.name }}: a holder was told that it had lost the lock; two copies may have worked at once"
-          runbook: docs/operations.md#claim-taken
+          summary: "{{ $labels.name }}: a holder was told that it had lost the lock; two instances may have worked at once"
+          runbook: docs/operations/monitoring.md#lock-taken
 
       - alert: AioelectFlapping
         expr: |
           sum by (name) (increase(leader_election_acquired_total[10m])) > 10
-          and on (name) max by (name) (max_over_time(leader_election_candidates[1h])) > 0
+          and on (name) max by (name) (max_over_time(leader_election_campaigns[1h])) > 0
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.name }}: the leader has changed {{ $value | humanize }} times in 10 minutes"
-          runbook: docs/operations.md#flapping
+          runbook: docs/operations/monitoring.md#flapping
 
       - alert: AioelectReleaseAlreadyLost
         expr: |
@@ -90,39 +84,57 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.name }}: work went on after its lock had run out"
-          runbook: docs/operations.md#release-already-lost
+          runbook: docs/operations/monitoring.md#release-already-lost
 
       - alert: AioelectRenewalsFailing
-        # With less than a fifth of the ttl left: two tries in a row have failed, the third is the last. A term that ran
-        # out has had its end, whenever its tries failed.
         expr: |
-          sum by (name) (increase(leader_election_renewal_failure_total[5m])) > 0
-          and on (name) (
-            sum by (name) (increase(leader_election_renewal_life_left_ratio_bucket{le="0.2"}[5m])) > 0
-            or sum by (name) (increase(leader_election_terms_ended_total{reason="expired"}[5m])) > 0
-          )
+          sum by (name) (increase(leader_election_renewal_failure_total[5m])) > 2
+          or
+          sum by (name) (increase(leader_election_terms_ended_total{reason="expired"}[5m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.name }}: renewals fail, and the lock ran out or came close to it"
-          runbook: docs/operations.md#renewals-failing
+          summary: "{{ $labels.name }}: renewals keep failing, or a lock has expired"
+          runbook: docs/operations/monitoring.md#renewals-failing
 
       - alert: AioelectWorkFailing
-        # One error is a matter for the log. This is work that fails on every copy, or at every turn.
+        # One error is a matter for the log. This is work that fails on every instance, or at every turn.
         expr: sum by (name) (increase(leader_election_work_failed_total[10m])) > 5
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.name }}: the leader's work fails again and again"
-          runbook: docs/operations.md#work-failing
+          runbook: docs/operations/monitoring.md#work-failing
 
-      - alert: AioelectDrainOverrun
+      - alert: AioelectWorkOverrun
         expr: |
-          sum by (name) (increase(leader_election_drain_overrun_total[15m])) > 0
+          sum by (name) (increase(leader_election_work_overrun_total[15m])) > 0
           or
-          sum by (name) (leader_election_drain_overrun_total unless leader_election_drain_overrun_total offset 15m) > 0
+          sum by (name) (leader_election_work_overrun_total unless leader_election_work_overrun_total offset 15m) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.name }}: cancelled work still runs after the drain limit; its copy can't compete meanwhile"
-          runbook: docs/operations.md#drain-overrun
+          summary: "{{ $labels.name }}: work was still running a ttl after it was cancelled"
+          runbook: docs/operations/monitoring.md#work-overrun
+
+      - alert: AioelectJobFailed
+        expr: |
+          sum by (scheduler, name) (increase(aioelect_job_runs_total{outcome!="succeeded"}[15m])) > 0
+          or
+          sum by (scheduler, name) (
+            aioelect_job_runs_total{outcome!="succeeded"} unless aioelect_job_runs_total offset 15m
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.scheduler }}: a run of {{ $labels.name }} has failed, and has no retries left"
+          runbook: docs/operations/monitoring.md#job-failed
+
+      - alert: AioelectJobOverdue
+        # Instances that wait for the job's lock still report the run that is in hand, so the latest time counts.
+        expr: time() - max by (scheduler, name) (aioelect_job_next_run_timestamp_seconds) > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.scheduler }}: {{ $labels.name }} should have started {{ $value | humanizeDuration }} ago"
+          runbook: docs/operations/monitoring.md#job-overdue

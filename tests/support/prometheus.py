@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import tempfile
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Sequence
@@ -29,18 +27,8 @@ def promtool(*args: str, cwd: Path | None = None) -> str:
     return done.stdout
 
 
-def hurried(rules: str, factor: int = 30) -> str:
-    """The rules with every duration (`[10m]`, `for: 1m`, `offset 15m`) divided: 15 minutes become 30 seconds."""
-    seconds = {"s": 1, "m": 60, "h": 3600}
-
-    def shorter(match: re.Match[str]) -> str:
-        return f"{match[1]}{int(match[2]) * seconds[match[3]] * 1000 // factor}ms"
-
-    return re.sub(r"(\[|for: |offset )(\d+)([smh])", shorter, rules)
-
-
 class Prometheus:
-    """One running Prometheus that scrapes and evaluates several times a second; a context manager."""
+    """One running Prometheus that scrapes and evaluates every second; a context manager."""
 
     def __init__(self, targets: Sequence[int], rules: str) -> None:
         self._targets = targets
@@ -53,7 +41,7 @@ class Prometheus:
         (folder / "rules.yml").write_text(self._rules)
         targets = [f"127.0.0.1:{port}" for port in self._targets]
         config = {
-            "global": {"scrape_interval": "250ms", "scrape_timeout": "250ms", "evaluation_interval": "250ms"},
+            "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
             "scrape_configs": [{"job_name": "workers", "static_configs": [{"targets": targets}]}],
         }
@@ -76,7 +64,6 @@ class Prometheus:
         except AssertionError:
             self._end()
             raise
-        self.started = time.time()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -87,19 +74,9 @@ class Prometheus:
         found: list[dict[str, Any]] = self._get("query", query=expr)["result"]
         return found
 
-    def range(self, expr: str, step: float = 0.5) -> list[dict[str, Any]]:
-        """The result over the whole time since the start."""
-        answer = self._get("query_range", query=expr, start=self.started, end=time.time(), step=step)
-        found: list[dict[str, Any]] = answer["result"]
-        return found
-
     def firing(self) -> set[str]:
         """The alerts that fire now."""
         return {alert["labels"]["alertname"] for alert in self._get("alerts")["alerts"] if alert["state"] == "firing"}
-
-    def ever_fired(self) -> set[str]:
-        """The alerts that have fired since the start."""
-        return {series["metric"]["alertname"] for series in self.range('ALERTS{alertstate="firing"}')}
 
     def _get(self, path: str, **parameters: object) -> Any:
         url = f"{self.url}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"

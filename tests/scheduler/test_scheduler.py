@@ -1,0 +1,492 @@
+"""The scheduler, mostly in virtual time. tests/stores/test_contract.py runs it on every store."""
+
+import asyncio
+import json
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from functools import partial, wraps
+from typing import Any, ParamSpec
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from aioelect import ConfigurationError, Daily, Interval, Run, Scheduler, StoreRejected, StoreUnavailable
+from aioelect.events import Acquired, Event, JobEnded
+from aioelect.scheduler import LastRun
+from aioelect.stores import Store
+from aioelect.testing import Faults, MemoryStore, VirtualLoop, pause, suspend, virtual_time
+from support.virtual import forever, is_held, stopwatch
+from support.wait import eventually
+
+P = ParamSpec("P")
+
+START = datetime(2027, 1, 1, tzinfo=UTC)
+DAY = 86400
+RECORD = "job:shop:work"
+
+
+def set_clock(seconds: float) -> None:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    loop.wall_began += START.timestamp() + seconds - loop.wall()
+
+
+def from_midnight(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, None]:
+    @wraps(test)
+    async def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        set_clock(0)
+        await test(*args, **kwargs)
+
+    return virtual_time(run)
+
+
+@dataclass
+class Shop:
+    """Instances that have one job, due every 100 s."""
+
+    body: Callable[[Run], Coroutine[object, object, object]] = lambda _: asyncio.sleep(1)
+    store: MemoryStore = field(default_factory=MemoryStore)
+    runs: list[Run] = field(default_factory=list)
+    events: list[Event] = field(default_factory=list)
+
+    def instance(self, store: Store | None = None, schedule: Any = 100, **options: Any) -> Scheduler:
+        scheduler = Scheduler(store or Faults(self.store), "shop", identity="pod", listeners=[self.events.append])
+
+        @scheduler.job(schedule, **options)
+        async def work(run: Run) -> None:
+            self.runs.append(run)
+            await self.body(run)
+
+        return scheduler
+
+    async def run_for(self, seconds: float, **options: Any) -> None:
+        async with self.instance(**options).running(), self.instance(**options).running():
+            await asyncio.sleep(seconds)
+
+    @property
+    def dues(self) -> list[int]:
+        return [round((run.due - START).total_seconds()) for run in self.runs]
+
+    @property
+    def outcomes(self) -> list[str]:
+        return [event.outcome for event in self.events if isinstance(event, JobEnded)]
+
+
+async def last_run(store: Store) -> LastRun:
+    run = (await Scheduler(store, "shop").status())["work"].last_run
+    assert run
+    return run
+
+
+async def fail(*_: object) -> None:
+    raise ValueError("no paper")
+
+
+# When jobs run
+
+
+@from_midnight
+async def test_each_run_happens_once_and_on_time() -> None:
+    elapsed, starts = stopwatch(), []
+
+    async def body(_: Run) -> None:
+        starts.append(elapsed())
+
+    shop = Shop(body)
+    await shop.run_for(350)
+    assert shop.dues == [100, 200, 300]
+    assert starts == [100, 200, 300]
+
+
+@from_midnight
+async def test_a_year_of_nights() -> None:
+    shop = Shop()
+    async with shop.instance(shop.store, Daily("02:30", ZoneInfo("Europe/Berlin"))).running():
+        await asyncio.sleep(365 * DAY)
+    assert [run.due.date() for run in shop.runs] == [date(2027, 1, 1) + timedelta(n) for n in range(365)]
+    assert [f"{run.due:%F %R}" for run in shop.runs if run.due.hour != 2] == ["2027-03-28 03:30"]
+
+
+@from_midnight
+async def test_a_slow_job_does_not_overlap_itself() -> None:
+    shop = Shop(lambda _: asyncio.sleep(240))
+    await shop.run_for(590)
+    assert shop.dues == [100, 300, 500]
+
+
+@pytest.mark.parametrize(("missed", "dues"), [("skip", [100, 400]), ("catch_up", [100, 200, 300, 400])])
+@from_midnight
+async def test_missed_runs(missed: str, dues: list[int]) -> None:
+    shop = Shop()
+    await shop.run_for(150, missed=missed)
+    await asyncio.sleep(300)
+    await shop.run_for(10, missed=missed)
+    assert shop.dues == dues
+
+
+@from_midnight
+async def test_a_long_suspend_is_no_long_search() -> None:
+    shop = Shop()
+    async with shop.instance(schedule=2).running():
+        await asyncio.sleep(1)
+        suspend(3000 * DAY)
+        await asyncio.sleep(2)
+    assert shop.dues == [3000 * DAY + 2]
+
+
+@from_midnight
+async def test_a_slow_clock_repeats_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    shop = Shop()
+    await shop.run_for(250)
+    set_clock(0)
+    await shop.run_for(350, schedule=Interval(100, offset=100))
+    assert shop.dues == [100, 200, 300]
+    assert "check the clocks" in caplog.text
+
+
+@from_midnight
+async def test_a_new_schedule_counts_from_its_deploy() -> None:
+    shop = Shop()
+    async with shop.instance().running():
+        await asyncio.sleep(165)
+        await shop.run_for(60, schedule=20, missed="catch_up")
+    assert shop.dues == [100, 180, 200, 220]
+
+
+# Errors
+
+
+@from_midnight
+async def test_retries_count_across_instances(caplog: pytest.LogCaptureFixture) -> None:
+    elapsed, starts = stopwatch(), []
+
+    async def body(run: Run) -> None:
+        starts.append((elapsed(), run.attempt))
+        await fail()
+
+    shop = Shop(body)
+    await shop.run_for(107, retries=3)
+    await shop.run_for(95, retries=3)
+    assert starts == [(100, 1), (105, 2), (115, 3), (135, 4), (200, 1)]
+    run = await last_run(shop.store)
+    assert (run.outcome, run.attempts, run.error) == ("failed", 4, "ValueError: no paper")
+    assert "ValueError: no paper" in caplog.text
+
+
+async def exit_process(_: Run) -> None:
+    sys.exit(1)
+
+
+async def raise_cancelled(_: Run) -> None:
+    raise asyncio.CancelledError
+
+
+async def fail_in_child(run: Run) -> None:
+    run.term.start_soon(fail)
+    await forever()
+
+
+@pytest.mark.parametrize("body", [fail, exit_process, raise_cancelled, fail_in_child])
+@from_midnight
+async def test_a_failure_disturbs_no_other_job(body: Any) -> None:
+    shop = Shop(body)
+    scheduler = shop.instance()
+    scheduler.job(100, name="other")(partial(asyncio.sleep, 5))
+    async with scheduler.running():
+        await asyncio.sleep(250)
+    assert shop.outcomes == ["failed", "succeeded"] * 2
+
+
+@from_midnight
+async def test_a_timeout_cancels_once_and_then_insists() -> None:
+    elapsed, cancelled = stopwatch(), []
+
+    async def body(_: Run) -> None:
+        for _try in range(2):
+            try:
+                await forever()
+            except asyncio.CancelledError:
+                cancelled.append(elapsed())
+
+    shop = Shop(body)
+    await shop.run_for(190, timeout=10, retries=1)
+    assert cancelled == [110, 115, 130, 135]
+    assert (await last_run(shop.store)).outcome == "timed out"
+
+
+# Functions
+
+
+@from_midnight
+async def test_kinds_of_functions() -> None:
+    scheduler, calls = Scheduler(MemoryStore(), "shop"), list[object]()
+
+    @scheduler.job(100)
+    def in_thread(run: Run) -> None:
+        calls.append(threading.current_thread() is not threading.main_thread())
+
+    @scheduler.job(100)
+    async def purge(days: int = 30) -> None:
+        calls.append(days)
+
+    scheduler.job(100, name="weekly")(lambda: purge(7))
+    async with scheduler.running():
+        await asyncio.sleep(150)
+    assert set(calls) == {True, 30, 7}
+
+
+@pytest.mark.parametrize(("timeout", "outcome"), [(1, "timed out"), (None, "succeeded")])
+@from_midnight
+async def test_a_thread_keeps_the_lock(timeout: float | None, outcome: str) -> None:
+    store, done, runs = MemoryStore(), threading.Event(), []
+    scheduler = Scheduler(store, "shop", ttl=300, shutdown_timeout=0)
+
+    @scheduler.job(DAY, timeout=timeout)
+    def work(run: Run) -> None:
+        runs.append(run)
+        done.wait(50)
+
+    async with scheduler.running():
+        await scheduler.request_run("work")
+        await eventually(lambda: runs, 30)
+        if not timeout:
+            scheduler.stop()
+        for _ in range(100 if timeout else 5):  # time doesn't jump by itself while a thread runs
+            pause(10)
+            await asyncio.sleep(0.001)
+        assert runs[0].term.stopping and await is_held(store, RECORD)
+        done.set()
+    assert (await last_run(store)).outcome == outcome
+
+
+@from_midnight
+async def test_misuse() -> None:
+    def generator() -> Any:
+        yield
+
+    scheduler = Shop().instance()
+    cases: list[tuple[Any, dict[str, Any], str]] = [
+        (fail, {"name": "work"}, "already has a job 'work'"),
+        (fail, {"name": "a:b"}, "colon"),
+        (fail, {"schedule": "03:00"}, "Daily"),
+        (fail, {"retries": -1}, "retries=-1"),
+        (fail, {"missed": "all"}, "catch_up"),
+        (lambda: None, {}, "a name"),
+        (lambda a, b: None, {}, "takes a Run"),
+        (generator, {}, "yield"),
+    ]
+    for function, options, message in cases:
+        with pytest.raises(ConfigurationError, match=message):
+            scheduler.job(options.pop("schedule", 1), **options)(function)
+    async with scheduler.running():
+        with pytest.raises(ConfigurationError, match="already running"):
+            scheduler.job(1)(fail)
+
+
+# Shutdown
+
+
+@from_midnight
+async def test_the_job_in_hand_may_finish() -> None:
+    shop = Shop(lambda _: asyncio.sleep(7))
+    await shop.run_for(101)
+    assert not await is_held(shop.store, RECORD)
+    await shop.run_for(50)
+    assert shop.outcomes == ["succeeded"]
+
+
+@from_midnight
+async def test_deploys_use_up_no_retries() -> None:
+    shop = Shop(lambda _: asyncio.sleep(20))
+    for seconds in 101, 1, 1, 1, 1, 30:
+        await shop.run_for(seconds)
+    assert shop.dues == [100] * 6
+    assert shop.outcomes == ["interrupted"] * 5 + ["succeeded"]
+
+
+@pytest.mark.parametrize("tenths", range(22))
+@from_midnight
+async def test_a_cancellation_at_any_point_loses_and_repeats_nothing(tenths: int) -> None:
+    finished = []
+
+    async def body(run: Run) -> None:
+        await asyncio.sleep(0.3)
+        finished.append(run)
+
+    shop = Shop(body)
+    slow = Faults(shop.store)
+    slow.delay(0.1)
+    task = asyncio.create_task(shop.instance(slow).run())
+    await asyncio.sleep(100.05 + tenths / 10)
+    while task.cancel():
+        await asyncio.sleep(0.01)
+    assert task.cancelled() and not await is_held(shop.store, RECORD)
+    await shop.run_for(5)
+    assert len(finished) == 1
+    assert "crashed" not in shop.outcomes
+
+
+@from_midnight
+async def test_a_shutdown_does_not_wait_for_a_dead_store() -> None:
+    shop = Shop()
+    faults = Faults(shop.store)
+    faults.delay(0.1)
+    async with shop.instance(faults).running():
+        await asyncio.sleep(100.65)  # the attempt is being written
+        faults.partition()
+        elapsed = stopwatch()
+    assert elapsed() < 5
+
+
+# Faults
+
+
+@from_midnight
+async def test_another_instance_repeats_a_lost_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(30))
+    first = Faults(shop.store)
+    async with shop.instance(first).running():
+        await asyncio.sleep(101)
+        first.partition()
+        await asyncio.sleep(15)
+        assert (await shop.instance().status())["work"].running_on is None
+        await shop.run_for(40)
+        first.heal()
+        await asyncio.sleep(20)
+    assert shop.dues == [100, 100]
+    assert shop.outcomes == ["crashed", "succeeded"]
+
+
+@from_midnight
+async def test_crashes_are_not_repeated_for_ever() -> None:
+    async def freeze(_: Run) -> None:
+        pause(16)
+
+    shop = Shop(freeze)
+    await shop.run_for(190)
+    assert shop.dues == [100] * 4
+    assert (await last_run(shop.store)).outcome == "crashed"
+
+
+@from_midnight
+async def test_a_stale_holder_cannot_write() -> None:
+    shop = Shop(lambda run: asyncio.sleep(3 if run.attempt == 1 else 20))
+    first = Faults(shop.store)
+    async with shop.instance(first).running():
+        await asyncio.sleep(101)
+        first.fail_next(request="renew")  # so it doesn't find out
+        await first.lose(shop.runs[0].term)
+        await shop.run_for(40)
+    run = await last_run(shop.store)
+    assert run.attempts == 2 and run.duration == pytest.approx(20, abs=0.1)
+
+
+@from_midnight
+async def test_lost_replies_of_writes() -> None:
+    class Mute(MemoryStore):
+        async def write_record(self, *args: Any, **options: Any) -> bool:
+            await super().write_record(*args, **options)
+            raise StoreUnavailable("no reply")
+
+    shop = Shop(store=Mute())
+    await shop.run_for(250)
+    assert shop.dues == [100, 200]
+    assert shop.outcomes == ["succeeded"] * 2
+
+
+@from_midnight
+async def test_only_a_refusal_from_the_start_is_raised() -> None:
+    shop = Shop()
+    faults = Faults(shop.store)
+    async with shop.instance(faults).running():
+        await asyncio.sleep(50)
+        faults.fail_next(5, error=StoreRejected("wrong password"))
+        await asyncio.sleep(100)
+    assert shop.dues == [100]
+    faults.fail_next(1000, error=StoreRejected("wrong password"))
+    with pytest.raises(StoreRejected):
+        await shop.instance(faults).run()
+
+
+@pytest.mark.parametrize("damage", ["{", "[]", {"cursor": 5}, {"cursor": "soon"}, {"attempt": {}}])
+@from_midnight
+async def test_a_damaged_record(damage: str | dict[str, object], caplog: pytest.LogCaptureFixture) -> None:
+    shop = Shop()
+    scheduler = shop.instance()
+    scheduler.job(100, name="other")(partial(asyncio.sleep, 1))
+    async with scheduler.running():
+        await asyncio.sleep(1)
+        good = str(await shop.store.read_record(RECORD, timeout=1))
+        bad = damage if isinstance(damage, str) else json.dumps(json.loads(good) | damage)
+        await shop.store.write_record(RECORD, bad, expected=good, timeout=1)
+        await asyncio.sleep(150)
+    status = await scheduler.status()
+    assert status["other"].last_success and not shop.runs
+    assert "'job:shop:work' is damaged" in str(status["work"].problem)
+    assert caplog.text.count("is damaged") == 1
+
+
+@from_midnight
+async def test_running_instances_restore_lost_records() -> None:
+    class Forgetful(MemoryStore):
+        def flush(self) -> None:
+            self._records.clear()
+
+    store = Forgetful()
+    shop = Shop(store=store)
+    async with shop.instance().running() as scheduler:
+        await asyncio.sleep(199.5)
+        store.flush()
+        await asyncio.sleep(50)
+    assert shop.dues == [100, 200]
+    assert "work" in await scheduler.status()
+
+
+@from_midnight
+async def test_a_stale_holder_does_not_take_over() -> None:
+    shop = Shop(lambda _: asyncio.sleep(20))
+    slow = Faults(shop.store)
+    async with shop.instance(slow).running():
+        await asyncio.sleep(99.5)
+        slow.delay(1, 0)
+        await asyncio.sleep(3)  # it has the lock, and is reading the record
+        slow.fail_next(request="renew")
+        await slow.lose(next(event.term for event in shop.events if isinstance(event, Acquired)))
+        await shop.run_for(40)
+    assert shop.outcomes == ["succeeded"]
+
+
+# From outside
+
+
+@from_midnight
+async def test_status() -> None:
+    shop = Shop(lambda _: asyncio.sleep(10))
+    outsider = Scheduler(shop.store, "shop")
+    assert await outsider.status() == {}
+    async with shop.instance().running():
+        await asyncio.sleep(205)
+        status = (await outsider.status())["work"]
+    assert (status.schedule, status.running_on) == ("every 100 s", "pod")
+    assert status.next_run == START + timedelta(seconds=300)
+    assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
+    await outsider.forget("work")
+    assert await outsider.status() == {}
+
+
+@from_midnight
+async def test_request_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(10))
+    outsider = Scheduler(shop.store, "shop")
+    async with shop.instance().running():
+        for seconds in 20, 2, 2:
+            await asyncio.sleep(seconds)
+            await outsider.request_run("work")
+        assert shop.dues == [20]
+        await asyncio.sleep(100)
+    assert shop.dues == [20, 22, 100]
+    with pytest.raises(ConfigurationError, match="no job 'wrok'"):
+        await outsider.request_run("wrok")

@@ -1,0 +1,63 @@
+"""The times that schedules give."""
+
+import sys
+from collections.abc import Callable
+from datetime import UTC, datetime, time, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from aioelect import ConfigurationError, Cron, Daily, Interval
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+@pytest.mark.parametrize(
+    ("schedule", "times"),
+    [
+        (Interval(3600, offset=900), ["01-01T00:20", "01-01T01:15", "01-01T02:15"]),
+        (Daily("02:30", BERLIN), ["03-27T01:30", "03-28T01:30", "03-29T00:30"]),
+        (Daily("02:30", BERLIN), ["10-30T00:30", "10-31T00:30", "11-01T01:30"]),
+        (Cron("30 2 * * *", BERLIN), ["03-27T01:30", "03-28T01:00", "03-29T00:30"]),
+        (Cron("30 2 * * *", BERLIN), ["10-30T00:30", "10-31T00:30", "11-01T01:30"]),
+        (Cron("30 2 * * *", BERLIN), ["10-31T01:10", "11-01T01:30"]),
+        (Cron("30 * * * *", BERLIN), ["10-31T00:30", "10-31T01:30", "10-31T02:30"]),
+    ],
+    ids=str,
+)
+def test_times_in_utc_when_the_clocks_change(schedule: Interval | Daily | Cron, times: list[str]) -> None:
+    instants = [datetime.fromisoformat(f"2027-{text}Z") for text in times]
+    assert [schedule.after(instant) for instant in instants[:-1]] == instants[1:]
+
+
+@given(st.integers(0, 2**31), st.sampled_from(["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"]))
+def test_all_instances_agree_on_the_next_time(seconds: int, zone: str) -> None:
+    now = datetime.fromtimestamp(seconds, UTC)
+    for schedule in Interval(0.7), Daily("00:00", ZoneInfo(zone)), Cron("15 2 * * *", ZoneInfo(zone)):
+        due = schedule.after(now)
+        assert now < due == schedule.after(due - timedelta(microseconds=1))
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: Interval(0), "interval=0"),
+        (lambda: Daily("24:00"), "at='24:00'"),
+        (lambda: Daily(time(3, tzinfo=UTC)), "without a zone"),
+        (lambda: Daily("03:00", "Europe/Berlin"), "ZoneInfo"),  # type: ignore[arg-type]
+        (lambda: Cron("61 * * * *"), "minute"),
+        (lambda: Cron("0 0 31 2 *"), "day-of-month"),
+        (lambda: Cron("daily"), "fields"),
+    ],
+)
+def test_bad_arguments(make: Callable[[], object], message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        make()
+
+
+def test_cron_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "cronsim", None)
+    with pytest.raises(ConfigurationError, match=r"aioelect\[cron\]"):
+        Cron("* * * * *")

@@ -1,0 +1,162 @@
+"""What a scrape shows."""
+
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+from prometheus_client import REGISTRY, CollectorRegistry
+
+from aioelect import Elector, FencedLock, Run, Scheduler, Semaphore, Term
+from aioelect.metrics import Metrics, MultiProcessCollector
+from aioelect.testing import Faults, MemoryStore, pause, virtual_time
+from support.processes import Child
+from support.virtual import forever, ignore_cancellation
+
+
+class Registry(CollectorRegistry):
+    def get(self, metric: str, name: str = "a", **labels: str) -> float | None:
+        return self.get_sample_value(f"leader_election_{metric}", {"name": name, **labels})
+
+    def labels(self) -> set[str]:
+        return {sample.labels["name"] for metric in self.collect() for sample in metric.samples}
+
+
+@pytest.fixture
+def registry() -> Registry:
+    return Registry()
+
+
+async def test_on_by_default(name: str) -> None:
+    async with FencedLock(MemoryStore(), name):
+        assert REGISTRY.get_sample_value("leader_election_acquired_total", {"name": "_locks"})
+
+
+@virtual_time
+async def test_a_term(registry: Registry) -> None:
+    async with Elector(MemoryStore(), "a", listeners=[Metrics(registry)]).lead():
+        deadline = registry.get("leads_until_timestamp_seconds") or 0
+        await asyncio.sleep(21)
+        assert registry.get("is_leader") == registry.get("campaigns") == registry.get("acquired_total") == 1
+        assert registry.get("leads_until_timestamp_seconds") == pytest.approx(deadline + 20, abs=0.1)
+    assert registry.get("leads_until_timestamp_seconds") == pytest.approx(deadline - 12 + 21, abs=0.1)
+    assert registry.get("is_leader") == registry.get("campaigns") == registry.get("renewal_failure_total") == 0
+    assert registry.get("hold_seconds_sum") == pytest.approx(21, abs=0.1)
+    assert registry.get("terms_ended_total", reason="released") == 1
+
+
+@virtual_time
+async def test_right_while_the_loop_is_blocked(registry: Registry) -> None:
+    async with Elector(MemoryStore(), "a", listeners=[Metrics(registry)]) as elector:
+        await elector.wait_elected()
+        pause(16)
+        assert registry.get("is_leader") == 0
+    assert registry.get("release_already_lost_total") == 1
+
+
+@virtual_time
+async def test_a_failover(registry: Registry) -> None:
+    store = MemoryStore()
+    first = Faults(store)
+    async with Elector(first, "a", listeners=[Metrics(registry)]).running(forever) as elector:
+        await elector.wait_elected()
+        first.partition()
+        async with Elector(store, "a", listeners=[Metrics(registry)]).lead():
+            assert registry.get("is_leader") == registry.get("terms_ended_total", reason="expired") == 1
+    assert registry.get("renewal_failure_total")
+    assert registry.get("failover_seconds_sum") == pytest.approx(15, abs=0.5)
+    assert registry.get("acquisition_wait_seconds_sum") == pytest.approx(15, abs=0.5)
+
+
+@virtual_time
+async def test_bad_work(registry: Registry) -> None:
+    async def work(term: Term) -> None:
+        term.start_soon(ignore_cancellation, 30)
+        await asyncio.sleep(1)
+        raise ValueError
+
+    async with Elector(MemoryStore(), "a", listeners=[Metrics(registry)]).running(work):
+        await asyncio.sleep(20)
+    assert registry.get("work_failed_total") == registry.get("work_overrun_total") == 1
+
+
+@virtual_time
+async def test_labels_are_few(registry: Registry) -> None:
+    store, shared = MemoryStore(), [Metrics(registry)]
+    async with FencedLock(store, "a", listeners=shared), Semaphore(store, "b", 2, listeners=shared):
+        assert registry.labels() == {"_locks", "_semaphores"}
+    for number in range(600):
+        async with FencedLock(store, str(number), listeners=[Metrics(registry, label=str)]):
+            pass
+    assert registry.get("acquired_total", "_other") == 102
+
+
+@virtual_time
+async def test_jobs(registry: Registry) -> None:
+    def get(metric: str, **labels: str) -> float | None:
+        return registry.get_sample_value(f"aioelect_job_{metric}", {"scheduler": "shop", "name": "work", **labels})
+
+    store = MemoryStore()
+    scheduler = Scheduler(store, "shop", listeners=[Metrics(registry)])
+
+    @scheduler.job(3e8, retries=1)
+    async def work(run: Run) -> None:
+        await asyncio.sleep(2)
+        assert run.attempt == 2
+
+    async with scheduler.running():
+        await scheduler.request_run("work")
+        await asyncio.sleep(60)
+    status = (await scheduler.status())["work"]
+    assert (get("runs_total", outcome="succeeded"), get("runs_total", outcome="failed")) == (1, 0)
+    assert get("duration_seconds_sum") == pytest.approx(4, abs=0.1)
+    assert status.next_run and get("next_run_timestamp_seconds") == status.next_run.timestamp()
+    assert status.last_success and get("last_success_timestamp_seconds") == status.last_success.timestamp()
+
+
+LEADER = """
+import asyncio
+from aioelect import Elector
+from aioelect.testing import MemoryStore
+
+async def main():
+    async with Elector(MemoryStore(), "a", ttl=600).lead():
+        emit(event="leads")
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
+
+
+@virtual_time
+async def test_a_killed_worker_leads_only_until_its_deadline(registry: Registry, tmp_path: Path) -> None:
+    with Child(LEADER, env={"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}) as worker:
+        worker.expect_sync(40, event="leads")
+    MultiProcessCollector(registry, str(tmp_path))  # type: ignore[no-untyped-call]
+    assert registry.get("is_leader") == registry.get("acquired_total") == 1
+    await asyncio.sleep(600)
+    assert registry.get("is_leader") == 0
+
+
+@pytest.mark.parametrize(
+    ("setup", "advice"),
+    [
+        ("import prometheus_client; prometheus_client.Gauge('leader_election_is_leader', '')", "rename your metric"),
+        ("os.environ['PROMETHEUS_MULTIPROC_DIR'] = '/no/such/place'", "create it"),
+    ],
+)
+def test_trouble_with_metrics_breaks_no_lock(setup: str, advice: str) -> None:
+    with Child(setup + LEADER) as child:
+        child.expect_sync(40, event="leads")
+    assert advice in child.stderr
+
+
+def test_docs_and_alerts_name_real_metrics(registry: Registry) -> None:
+    def named_in(path: str) -> set[str]:
+        return set(re.findall(r"(?<!:)(?:leader_election|aioelect_job)_\w+", (root / path).read_text()))
+
+    root = Path(__file__).parents[1]
+    Metrics(registry)
+    names = {metric.name + ("_total" if metric.type == "counter" else "") for metric in registry.collect()}
+    assert named_in("docs/operations/monitoring.md") == names
+    assert named_in("deploy/prometheus/aioelect.rules.yml") <= names
