@@ -227,7 +227,8 @@ async def test_thread_keeps_the_lock(faults: Faults) -> None:
 
     async def hold() -> None:
         async with FencedLock(faults, "a", ttl=100) as term:
-            await term.to_thread(done.wait, 50)
+            # gather() doesn't wait for the thread once the other call is cancelled.
+            await asyncio.gather(term.to_thread(done.wait, 50), forever())
 
     task = asyncio.create_task(hold())
     for _ in range(3):
