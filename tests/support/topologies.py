@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any, Self
 
 import redis
-from redis.asyncio import RedisCluster, Sentinel
+from redis.asyncio import Redis, RedisCluster, Sentinel
 from redis.asyncio.cluster import ClusterNode
 
 from support.servers import Server, ServerFailed
@@ -71,6 +71,11 @@ class SentinelGroup(_Group):
         """Make redis-py's Sentinel client; `.master_for(group.name)` gives the client to hand out."""
         addresses = [("127.0.0.1", sentinel.port) for sentinel in self.sentinels]
         return Sentinel(addresses, **options)  # type: ignore[no-untyped-call,unused-ignore]  # untyped in redis-py
+
+    def client(self, **options: Any) -> Redis:
+        """Make a client of the master."""
+        client: Redis = self.sentinel().master_for(self.name, **options)
+        return client
 
     async def promoted(self, timeout: float = 20.0) -> Server:
         """Wait until the replica has become the master and every sentinel says so; return it."""

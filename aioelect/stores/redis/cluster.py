@@ -26,6 +26,7 @@ class ClusterRouter(Router):
         self._known: set[Address] = set()
         self._remap = remap or (lambda address: address)
         self._owners: dict[int, Address] = {}
+        self._asked: list[ClusterNode] = []  # whose connections may be open, if a search was cancelled
         self._lookup = Lookup(self._map_slots, fresh_for=0.25)
 
     async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
@@ -56,6 +57,7 @@ class ClusterRouter(Router):
         """See `Router`."""
         await super().aclose()
         await self._lookup.aclose()
+        await self._disconnect(self._asked.copy())
 
     async def _look_up_owner(self, slot: int, timeout: float) -> Address:
         masters = await self.masters(timeout)
@@ -88,10 +90,15 @@ class ClusterRouter(Router):
         nodes = [ClusterNode(host, port, **options) for host, port in self._seeds | self._known]
         random.shuffle(nodes)  # a node that is cut off has an old map
         manager = NodesManager(nodes, require_full_coverage=False, connection_kwargs=options, address_remap=self._remap)
+        self._asked += nodes
         try:
             await manager.initialize()
         finally:
-            await asyncio.gather(*(node.disconnect() for node in nodes), return_exceptions=True)
+            await self._disconnect(nodes)
         addresses = {name: (node.host, int(node.port)) for name, node in manager.nodes_cache.items()}
         self._known = set(addresses.values())
         self._owners = {slot: addresses[serving[0].name] for slot, serving in manager.slots_cache.items()}
+
+    async def _disconnect(self, nodes: list[ClusterNode]) -> None:
+        await asyncio.gather(*(node.disconnect() for node in nodes), return_exceptions=True)
+        self._asked = [node for node in self._asked if not any(node is closed for closed in nodes)]

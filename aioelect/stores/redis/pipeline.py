@@ -50,7 +50,8 @@ class Pipeline:
 
     def send(self, commands: Sequence[Command], timeout: float) -> asyncio.Future[list[object]]:
         """Return the future of the replies. An error reply is a `Failure` among them."""
-        request = _Request([hiredis.pack_command(command) for command in commands], self._loop.create_future())
+        packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
+        request = _Request(packed, self._loop.create_future())
         # By way of call_soon(), so that a reply that came while the loop was blocked is read first.
         self._timers[request] = self._loop.call_later(timeout, self._loop.call_soon, self._on_timeout, request)
         self._unsent.append(request)
@@ -74,7 +75,7 @@ class Pipeline:
     async def _run(self) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                await self._connection.connect()
+                await self._connection.connect()  # type: ignore[no-untyped-call]
             self.connecting = False
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._read())
@@ -85,9 +86,11 @@ class Pipeline:
             await self._connection.disconnect(nowait=True)
 
     async def _write(self) -> None:
-        # On a lost connection, redis-py would reconnect, and the replies would go to the wrong requests.
-        while await self._has_unsent.wait() and self._connection.is_connected:
+        while True:
+            await self._has_unsent.wait()
             self._has_unsent.clear()
+            if not self._connection.is_connected:  # redis-py would reconnect, and mix up the replies
+                return
             requests = [request for request in self._unsent if request in self._timers]
             self._unsent.clear()
             self._sent += requests

@@ -22,11 +22,11 @@ class Router:
         self._nodes: dict[Address | None, Node] = {}
         self._closed = False
 
-    async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:  # noqa: ARG002
+    async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
         """Send commands to the server that has `key`."""
         return await self.node(None).send(commands, timeout)
 
-    async def masters(self, timeout: float) -> Sequence[Address | None]:  # noqa: ARG002
+    async def masters(self, timeout: float) -> Sequence[Address | None]:
         """Return the addresses of all servers that have keys."""
         return [None]
 
@@ -57,7 +57,7 @@ class Lookup:
 
     def start(self) -> None:
         """Start a search, unless one is under way or has just ended."""
-        if (self._task is None or self._task.done()) and clock.now() >= self._due_at:
+        if (self._task is None or self._task.done() or self._task.cancelling()) and clock.now() >= self._due_at:
             self._task = spawn(self._run())
 
     async def wait(self, timeout: float | None) -> None:

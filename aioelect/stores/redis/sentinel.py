@@ -31,7 +31,7 @@ class SentinelRouter(Router):
         self._master: Address | None = None
         self._lookup = Lookup(self._find_master, fresh_for=0.1)
 
-    async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:  # noqa: ARG002
+    async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
         """See `Router`."""
         deadline = clock.now() + timeout
         (master,) = await self.masters(timeout)
@@ -40,10 +40,7 @@ class SentinelRouter(Router):
     async def masters(self, timeout: float) -> Sequence[Address]:
         """Return the master. While the sentinels are slow or away, that is the last one they named."""
         self._lookup.start()
-        if self._master is None:
-            await self._lookup.wait(timeout)
-        elif not self._lookup.failure:
-            await self._lookup.wait(timeout / 3)
+        await self._lookup.wait(timeout if self._master is None else timeout / 3)
         if self._master is None:
             raise (self._lookup.failure or Failure("timeout", "no sentinel has answered")).error()
         return [self._master]

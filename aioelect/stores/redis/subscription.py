@@ -90,7 +90,7 @@ class Subscription:
     async def _listen(self, connection: AbstractConnection) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                await connection.connect()
+                await connection.connect()  # type: ignore[no-untyped-call]
             self._suspect = False
             async with asyncio.TaskGroup() as group:
                 reader = group.create_task(self._read(connection))

@@ -1,0 +1,186 @@
+"""The queue and its messages are only hints: faults cost time, but never safety or a waiter's turn."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import (
+    FencedLock,
+    Term,
+)
+from aioelect.stores import Granted, Held, RedisStore
+from support.processes import Child
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, ask, key, new_claim, queued, subscribed, take
+from support.servers import Server
+from support.wait import eventually
+
+
+def start_waiting(to: Server | Proxy, name: str, ttl: float = LONG) -> asyncio.Task[Term]:
+    return asyncio.create_task(FencedLock(to.client(), name, ttl=ttl).acquire())
+
+
+async def gets_in(waiter: asyncio.Task[Term]) -> None:
+    assert await (await asyncio.wait_for(waiter, TIMEOUT)).release()
+
+
+async def asleep(proxy: Proxy) -> None:
+    """Wait until a waiter has subscribed, and asked again after that."""
+    await eventually(lambda: "SUBSCRIBE" in proxy.names() and proxy.names()[-1] == "EVALSHA", TIMEOUT)
+
+
+@pytest.mark.parametrize("ending", ["release", "expiry"])
+@pytest.mark.parametrize("permits", [0, 2])
+async def test_first_come_first_served(
+    server: Server, redis: Redis, proxy: Proxy, name: str, permits: int, ending: str
+) -> None:
+    store = RedisStore(proxy.client())
+    locking = store.any_permit(permits) if permits else store
+    holder, *_ = [await take(locking, name) for _ in range(permits or 1)]
+    first, second = new_claim(name), new_claim(name)
+    proxy.reply().delay(1)  # earns the longest reservation
+    for claim in first, first, second:
+        await ask(locking, claim, queue=True)
+    if ending == "release":
+        await locking.release(holder, timeout=TIMEOUT)
+    else:
+        server.call("DEL", key(name), key(name, "#0"))
+    assert isinstance(await ask(locking, second, queue=True), Held)
+    assert await store.holder(name, timeout=TIMEOUT) is None
+    assert isinstance(await ask(locking, first), Granted)
+
+
+@pytest.mark.parametrize("fault", [Child.kill, Child.pause])
+async def test_dead_waiters(server: Server, redis: Redis, name: str, fault: Callable[[Child], None]) -> None:
+    script = """
+        import asyncio, sys
+        from redis.asyncio import Redis
+        from aioelect import FencedLock
+
+        async def main(url, name):
+            await asyncio.gather(*(FencedLock(Redis.from_url(url), name, ttl=120).acquire() for _ in range(3)))
+
+        asyncio.run(main(*sys.argv[1:]))
+    """
+    term = await FencedLock(redis, name, ttl=LONG).acquire()
+    with Child(script, [server.url, name]) as child:
+        await subscribed(server, name, 3)
+        fault(child)
+        waiter = start_waiting(server, name)
+        await subscribed(server, name, 1 if fault is Child.kill else 4)
+        await term.release()
+        await gets_in(waiter)
+
+
+async def test_long_dead_waiters_cost_nothing(redis: Redis, name: str) -> None:
+    store, alive = RedisStore(redis), new_claim(name)
+    holder = await take(store, name)
+    for claim in new_claim(name, ttl=0.1), alive:
+        await ask(store, claim, queue=True)
+    await asyncio.sleep(2.3)
+    await store.release(holder, timeout=TIMEOUT)
+    assert isinstance(await ask(store, alive, queue=True), Granted)
+
+
+async def test_thawed_waiter_has_lost_its_reservation(redis: Redis, name: str) -> None:
+    store, frozen = RedisStore(redis), new_claim(name)
+    async with FencedLock(store, name):
+        await ask(store, frozen, queue=True)
+    async with FencedLock(store, name) as term:
+        assert isinstance(await ask(store, frozen), Held)
+        assert not await store.release(frozen, timeout=TIMEOUT)
+        await term.renew()
+
+
+async def test_cancelled_waiter_leaves_nothing(server: Server, redis: Redis, name: str) -> None:
+    async with FencedLock(redis, name):
+        waiter = start_waiting(server, name)
+        await queued(server, name)
+        waiter.cancel()
+        await asyncio.wait({waiter})
+    assert server.call("KEYS", "*") == [key(name, ":fence").encode()]
+    await subscribed(server, name, 0)
+
+
+async def test_lost_message(redis: Redis, proxy: Proxy, name: str) -> None:
+    proxy.reply("MESSAGE", times=None).drop()
+    async with FencedLock(redis, name, ttl=LONG):
+        waiter = start_waiting(proxy, name, ttl=3)
+        await asleep(proxy)
+    await gets_in(waiter)
+
+
+async def test_late_and_forged_messages(server: Server, redis: Redis, proxy: Proxy, name: str) -> None:
+    async with FencedLock(redis, name, ttl=LONG) as term:
+        waiter = start_waiting(proxy, name)
+        await asleep(proxy)
+        (its_id,) = server.call("ZRANGE", key(name, ":queue"), 0, -1)
+        asked = proxy.reply("EVALSHA").delay(0)
+        for message in b"100 " + its_id, b"", b"\xff", b"nan", b"9" * 5000, b"999999999 other":
+            server.call("PUBLISH", key(name, ":events:0"), message)
+        await asked.reached()
+        await term.renew()
+        assert not waiter.done()
+    await gets_in(waiter)
+
+
+async def test_release_before_the_subscription(redis: Redis, proxy: Proxy, name: str) -> None:
+    rule = proxy.request("SUBSCRIBE").hold()
+    async with FencedLock(redis, name, ttl=LONG):
+        waiter = start_waiting(proxy, name)
+        await rule.reached()
+    rule.release()
+    await gets_in(waiter)
+
+
+async def test_proxy_closes_idle_connections(redis: Redis, proxy: Proxy, name: str) -> None:
+    async with FencedLock(redis, name, ttl=LONG):
+        waiter = start_waiting(proxy, name)
+        await asleep(proxy)
+        proxy.request("SUBSCRIBE", times=None).hold()
+        proxy.cut()
+    await gets_in(waiter)
+
+
+async def test_subscription_survives_a_restart(own_server: Server, name: str) -> None:
+    store = RedisStore(own_server.client())
+    holder = await take(store, name)
+    waiter = start_waiting(own_server, name)
+    await subscribed(own_server, name)
+    await own_server.arestart(keep_data=True)
+    await subscribed(own_server, name)
+    await store.release(holder, timeout=TIMEOUT)
+    await gets_in(waiter)
+
+
+@pytest.mark.parametrize("handicap", ["200 ms away", "no Pub/Sub"])
+async def test_slow_waiter_does_not_starve(server: Server, proxy: Proxy, name: str, handicap: str) -> None:
+    if handicap == "no Pub/Sub":
+        proxy.request("SUBSCRIBE", times=None).cut()
+    else:
+        proxy.request(times=None).delay(0.1)
+        proxy.reply(times=None).delay(0.1)
+
+    async def hog(lock: FencedLock) -> None:
+        while True:
+            async with lock:
+                await asyncio.sleep(0.01)
+
+    async with asyncio.TaskGroup() as group:
+        hogs = [group.create_task(hog(lock)) for lock in [FencedLock(server.client(), name) for _ in range(2)] * 2]
+        await queued(server, name)
+        await gets_in(start_waiting(proxy, name))
+        for task in hogs:
+            task.cancel()
+
+
+async def test_idle_waiter_is_silent(redis: Redis, proxy: Proxy, name: str) -> None:
+    async with FencedLock(redis, name, ttl=LONG):
+        waiter = start_waiting(proxy, name)
+        await asleep(proxy)
+        proxy.commands.clear()
+        await asyncio.sleep(1.5)
+        assert len(proxy.commands) <= 2
+    await gets_in(waiter)

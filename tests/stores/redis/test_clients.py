@@ -1,0 +1,231 @@
+"""All kinds of clients and proxies, and the life of our connections."""
+
+import asyncio
+import gc
+import weakref
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fakeredis import FakeAsyncRedis, FakeServer
+from redis.asyncio import BlockingConnectionPool, Redis
+from redis.credentials import CredentialProvider
+
+from aioelect import (
+    Elector,
+    FencedLock,
+    Lease,
+    StoreRejected,
+    StoreUnavailable,
+    aclose,
+)
+from aioelect.stores import RedisStore
+from support.processes import Child, running
+from support.programs import find_program
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, cycle, key, take
+from support.servers import Server, free_port
+from support.tls import Certificates
+from support.wait import eventually
+
+
+class Provider(CredentialProvider):
+    async def get_credentials_async(self) -> tuple[str, str]:
+        return self.get_credentials()
+
+    def get_credentials(self) -> tuple[str, str]:
+        return "default", "secret"
+
+
+async def hand_over(first: Redis, second: Redis) -> None:
+    async with FencedLock(first, "ä", ttl=LONG, wait=TIMEOUT) as old:
+        waiter = asyncio.create_task(FencedLock(second, "ä", ttl=LONG).acquire())
+        await asyncio.wait({waiter}, timeout=0.1)
+        await old.renew()
+        assert not waiter.done()
+    new = await asyncio.wait_for(waiter, TIMEOUT)
+    assert new.token > old.token and await new.release()
+
+
+def run(script: str, server: Server) -> None:
+    """Run a program, which must end without a word on stderr."""
+    prelude = """
+        import asyncio, logging, multiprocessing, sys
+        from redis.asyncio import Redis
+        from aioelect import *
+        redis = Redis.from_url(sys.argv[1])
+        logging.getLogger("aioelect").disabled = True  # a busy machine may cause a retry
+    """
+    warnings = "default,ignore::DeprecationWarning"
+    with Child(prelude + script, [server.url], {"PYTHONWARNINGS": warnings}) as child:
+        asyncio.run(child.exited(50))
+    assert child.stderr == ""
+    assert child.returncode == 0
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"unix": True},
+        {"protocol": 3, "decode_responses": True, "encoding": "latin-1"},
+        {"db": 3, "client_name": "app", "single_connection_client": True, "health_check_interval": 1},
+    ],
+)
+async def test_options(server: Server, options: dict[str, Any]) -> None:
+    await hand_over(server.client(**options), server.client(**options))
+
+
+async def test_databases_are_apart(server: Server, name: str) -> None:
+    for db in 0, 1:
+        await take(RedisStore(server.client(db=db)), name)
+
+
+async def test_tls(server: Server, certificates: Certificates) -> None:
+    async with Proxy(server, tls=certificates.server) as proxy:
+        clients = [proxy.client(ssl=True, ssl_ca_certs=str(certificates.ca_file)) for _ in range(2)]
+        await hand_over(*clients)
+        for client in clients:
+            await aclose(client)
+        with pytest.raises(StoreUnavailable):
+            await take(RedisStore(proxy.client(ssl=True)), "untrusted")
+
+
+async def test_credentials(own_server: Server) -> None:
+    own_server.call("CONFIG", "SET", "requirepass", "secret")
+    rotated = own_server.client(password="old")
+    with pytest.raises(StoreRejected):
+        await FencedLock(rotated, "a").acquire()
+    rotated.connection_pool.connection_kwargs["password"] = "secret"
+    await hand_over(rotated, own_server.client(credential_provider=Provider()))
+
+
+async def test_busy_pool(server: Server, name: str) -> None:
+    pool = BlockingConnectionPool.from_url(server.url, max_connections=1)
+    async with Redis.from_pool(pool) as redis, redis.pubsub() as hog:
+        await hog.subscribe("anything")
+        await cycle(RedisStore(redis), name)
+
+
+async def test_clients_of_one_pool_share_a_connection(proxy: Proxy) -> None:
+    client = proxy.client()
+    terms = [await Lease(Redis(connection_pool=client.connection_pool), name, ttl=LONG).acquire() for name in "abc"]
+    assert proxy.accepted == 1
+    await aclose(client)
+    await eventually(lambda: not proxy.connections)
+    for term in terms:
+        assert await term.release()
+
+
+async def test_client_is_not_kept_alive(server: Server, name: str) -> None:
+    client = server.client()
+    pool, lock = weakref.ref(client.connection_pool), FencedLock(client, name)
+    del client
+    gc.collect()
+    async with lock:
+        assert pool() is None
+
+
+@pytest.mark.full
+async def test_connections_do_not_pile_up(own_server: Server) -> None:
+    own_server.call("CONFIG", "SET", "requirepass", "secret")
+    async with Proxy(own_server) as proxy:
+        for _ in range(40):
+            async with proxy.client(credential_provider=Provider()) as client, FencedLock(client, "a"):
+                pass
+        await eventually(lambda: not proxy.connections, 40)
+
+
+async def test_fakeredis() -> None:
+    server = FakeServer()
+    first, second = FakeAsyncRedis(server=server), FakeAsyncRedis(server=server)
+    await hand_over(first, second)
+    async with Elector(first, "leader", ttl=LONG) as old:
+        await old.wait_elected()
+        async with Elector(second, "leader", ttl=LONG) as new:
+            old.stop()
+            await new.wait_elected()
+
+
+def test_fakeredis_without_lua(server: Server) -> None:
+    script = """
+        sys.modules["lupa"] = None
+        logging.disable()
+        import fakeredis, pytest
+        with pytest.raises(StoreRejected, match=r"install fakeredis.lua"):
+            asyncio.run(FencedLock(fakeredis.FakeAsyncRedis(), "a").acquire())
+    """
+    run(script, server)
+
+
+@pytest.mark.full
+async def test_twemproxy(own_server: Server, tmp_path: Path) -> None:
+    port, config = free_port(), tmp_path / "nutcracker.yml"
+    config.write_text(
+        f"pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  hash_tag: '{{}}'\n"
+        f"  servers:\n    - 127.0.0.1:{own_server.port}:1\n"
+    )
+    with running([find_program("nutcracker"), "-c", config, "-o", tmp_path / "log", "-s", str(free_port())], port=port):
+        await hand_over(Redis(host="127.0.0.1", port=port), Redis(host="127.0.0.1", port=port))
+    assert not own_server.call("EXISTS", key("ä"))
+
+
+def test_freezegun(server: Server) -> None:
+    script = """
+        from freezegun import freeze_time
+        from aioelect.events import Renewed
+
+        async def main():
+            with freeze_time("2040-01-01"):
+                async with FencedLock(redis, "a"):
+                    pass
+            events = asyncio.Queue()
+            async with FencedLock(redis, "a", ttl=6, listeners=[events.put_nowait]):
+                while not isinstance(await events.get(), Renewed):
+                    pass
+
+        asyncio.run(main())
+    """
+    run(script, server)
+
+
+def test_successive_loops_end_in_silence(server: Server) -> None:
+    script = """
+        locks, tasks = [FencedLock(client, "a", ttl=120) for client in (redis, Redis.from_url(sys.argv[1]))], []
+
+        async def hold(lock, held):
+            async with lock:
+                held.set()
+                await asyncio.Future()
+
+        async def main(pause):
+            held = asyncio.Event()
+            tasks.extend(asyncio.create_task(hold(lock, held)) for lock in locks)
+            await held.wait()
+            await asyncio.sleep(pause)
+
+        for pause in 0, 0.001, 0.1:
+            asyncio.run(main(pause))
+    """
+    run(script, server)
+    assert server.call("TTL", key("a")) <= 2  # at most a reservation
+
+
+def test_fork(server: Server) -> None:
+    script = """
+        async def child(term):
+            assert not term.is_valid and not await term.release()
+            assert await Lease(redis, "a", ttl=120).try_acquire() is None
+            async with FencedLock(redis, "b", ttl=120):
+                pass
+
+        async def main():
+            async with FencedLock(redis, "a", ttl=120) as term:
+                process = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(child(term)))
+                process.start()
+                process.join()
+                assert process.exitcode == 0
+                await term.renew()
+
+        asyncio.run(main())
+    """
+    run(script, server)

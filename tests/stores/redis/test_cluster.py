@@ -1,0 +1,90 @@
+"""Slots, their moves, and failover."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+from redis.asyncio import RedisCluster
+
+from aioelect import (
+    FencedLock,
+    Semaphore,
+    StoreRejected,
+    StoreUnavailable,
+)
+from aioelect.stores import RedisStore
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, take
+from support.servers import Server
+from support.topologies import Cluster
+from support.wait import eventually
+
+
+async def test_names_on_all_nodes(shared_cluster: Cluster, name: str) -> None:
+    store = RedisStore(shared_cluster.client(), prefix=name)
+    names = sorted(shared_cluster.key_on(master, "%d") for master in shared_cluster.masters)
+    for each in names:
+        await take(store, each)
+    assert await store.names(timeout=TIMEOUT) == names
+
+
+async def test_address_remap(shared_cluster: Cluster, name: str) -> None:
+    owner = shared_cluster.owner(name)
+    async with Proxy(owner) as proxy:
+        client = shared_cluster.client(address_remap=lambda at: (at[0], proxy.port) if at[1] == owner.port else at)
+        await cycle(RedisStore(client), name)
+        assert proxy.names("EVALSHA")
+
+
+async def test_wrong_clients(shared_cluster: Cluster) -> None:
+    first, second, _ = shared_cluster.masters
+    with pytest.raises(StoreRejected, match="RedisCluster"):
+        await take(RedisStore(first.client()), shared_cluster.key_on(second, "%d"))
+    with pytest.raises(StoreRejected, match="password"):
+        await take(RedisStore(shared_cluster.client(username="who", password="wrong")), "a")
+
+
+async def test_slot_moves(each_version: str | None, cluster: Cluster) -> None:
+    _, source, target = cluster.masters
+    name = cluster.key_on(source, "%d")
+    slot, store = source.call("CLUSTER", "KEYSLOT", name), RedisStore(cluster.client())
+    lock = await FencedLock(store, name, ttl=LONG).acquire()
+    permit = await Semaphore(store, name, 1, ttl=LONG).acquire()
+    target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", source.call("CLUSTER", "MYID"))
+    source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", target.call("CLUSTER", "MYID"))
+
+    for suffix in "", "#0", ":fence", "#0:fence":
+        source.call("MIGRATE", "127.0.0.1", target.port, key(name, suffix), 0, 5000)
+        await lock.renew()
+        await permit.renew()
+        holder = await store.holder(name, timeout=TIMEOUT)
+        assert holder and holder.token == lock.token
+        for locking in store, store.any_permit(1):
+            with pytest.raises(StoreUnavailable, match="moving the hash slot"):
+                await ask(locking, new_claim(name))
+    assert await lock.release() and await permit.release()
+
+    waiter = asyncio.create_task(FencedLock(store, name, wait=TIMEOUT).acquire())
+    await asyncio.wait({waiter}, timeout=0.1)
+    for node in target, source:
+        node.call("CLUSTER", "SETSLOT", slot, "NODE", target.call("CLUSTER", "MYID"))
+    assert (await waiter).token > lock.token
+    await (await waiter).release()
+    await cycle(store.any_permit(1), name)
+
+
+@pytest.mark.parametrize("fault", [Server.kill, Server.pause])
+async def test_master_fails(cluster: Cluster, fault: Callable[[Server], None]) -> None:
+    master = cluster.masters[0]
+    name = cluster.key_on(master, "%d")
+    store = RedisStore(RedisCluster("127.0.0.1", master.port), min_replicas=1)
+    claim = await take(store, name)
+    fault(master)
+
+    async def renewed() -> bool:
+        with suppress(StoreUnavailable):
+            return await store.renew(claim, timeout=1)
+        return False
+
+    await eventually(renewed, 40)

@@ -1,0 +1,160 @@
+"""Refusals are told apart, and show no secrets."""
+
+import asyncio
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis, Sentinel
+from redis.credentials import CredentialProvider
+
+from aioelect import (
+    ConfigurationError,
+    FencedLock,
+    Lease,
+    StoreError,
+    StoreRejected,
+    StoreUnavailable,
+)
+from aioelect.stores import RedisStore
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, subscribed, take
+from support.servers import Server, free_port
+from support.wait import eventually
+
+
+def documented_user(server: Server, *changes: str) -> Redis:
+    page = Path(__file__).parents[3] / "docs/stores/redis.md"
+    (line,) = (line for line in page.read_text().splitlines() if line.startswith("ACL SETUSER"))
+    server.call(*line.split(), *changes)
+    return server.client(username="aioelect", password="PASSWORD")
+
+
+async def test_documented_rights_are_enough(each_version: str | None, own_server: Server) -> None:
+    store = RedisStore(documented_user(own_server))
+    async with FencedLock(store, "a", ttl=LONG) as term:
+        waiter = asyncio.create_task(FencedLock(documented_user(own_server), "a", ttl=LONG).acquire())
+        await subscribed(own_server, "a")
+        await term.renew()
+        assert await store.holder("a", timeout=TIMEOUT)
+    await (await waiter).release()
+    for _ in range(3):
+        await ask(store.any_permit(2), new_claim("a"), queue=True)
+    assert await store.write_record("a", "text", expected=None, timeout=TIMEOUT)
+    await subscribed(own_server, "a", 0)
+    denied = {entry[entry.index(b"object") + 1] for entry in own_server.call("ACL", "LOG")}
+    assert denied <= {b"delex", b"delifeq"}
+
+
+async def test_missing_right_leaves_no_lock(each_version: str | None, own_server: Server, name: str) -> None:
+    for change in "-eval", "-evalsha", "-get", "-set", "-time", "-pexpire", "-zrem", "resetkeys":
+        with pytest.raises(StoreRejected, match="lacks a permission"):
+            await take(RedisStore(documented_user(own_server, change)), name)
+        assert not own_server.call("EXISTS", key(name))
+
+
+async def test_without_channels_waiters_poll(
+    each_version: str | None, own_server: Server, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with FencedLock(documented_user(own_server, "resetchannels"), name, ttl=LONG):
+        waiter = asyncio.create_task(FencedLock(documented_user(own_server, "resetchannels"), name, ttl=LONG).acquire())
+        await eventually(lambda: "have to poll" in caplog.text)
+    await (await waiter).release()
+    assert caplog.text.count("have to poll") == 1
+
+
+@pytest.mark.parametrize(
+    ("reason", "begin", "end"),
+    [
+        ("oom", "CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
+        ("readonly", "REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE"),
+    ],
+)
+async def test_passing_trouble(each_version: str | None, own_server: Server, reason: str, begin: str, end: str) -> None:
+    store = RedisStore(own_server.client())
+    own_server.call(*begin.split())
+    with pytest.raises(StoreUnavailable) as raised:
+        await take(store, "a")
+    assert raised.value.reason == reason
+    own_server.call(*end.split())
+    await cycle(store, "a")
+
+
+@pytest.mark.full
+async def test_too_few_replicas(make_server: Callable[..., Server]) -> None:
+    server = make_server(version="redis-7.4", min_replicas_to_write=1)
+    with pytest.raises(StoreUnavailable, match="too few replicas"):
+        await take(RedisStore(server.client()), "a")
+
+
+async def test_busy_server(make_server: Callable[..., Server]) -> None:
+    server = make_server(lua_time_limit=1)
+    store = RedisStore(server.client())
+    with suppress(TimeoutError):
+        server.call("EVAL", "while true do end", 0, timeout=0.5)
+    await eventually(lambda: "script detected" in server.log)
+    with pytest.raises(StoreUnavailable, match="busy with"):
+        await take(store, "a")
+
+
+async def test_full_server_renews_and_hands_over(each_version: str | None, own_server: Server, name: str) -> None:
+    store = RedisStore(own_server.client())
+    claim = await take(store, name)
+    await ask(store, new_claim(name), queue=True)
+    own_server.call("CONFIG", "SET", "maxmemory", 1)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert await store.release(claim, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    ("reason", "password", "options"),
+    [
+        ("noauth", "right", {}),
+        ("wrongpass", "right", {"password": "wrong"}),
+        ("no password", "", {"password": "any"}),
+        ("no database", "", {"db": 99}),
+    ],
+)
+async def test_wrong_settings(
+    each_version: str | None, own_server: Server, reason: str, password: str, options: dict[str, Any]
+) -> None:
+    own_server.call("CONFIG", "SET", "requirepass", password)
+    with pytest.raises(StoreRejected) as raised:
+        await FencedLock(own_server.client(**options), "a", wait=TIMEOUT).acquire()
+    assert raised.value.reason == reason
+
+
+async def test_refused_connection_names_the_address() -> None:
+    port = free_port()
+    with pytest.raises(StoreUnavailable, match=str(port)):
+        await Lease(Redis(host="127.0.0.1", port=port), "a").acquire()
+
+
+async def test_secrets_are_not_shown(each_version: str | None, make_server: Callable[..., Server]) -> None:
+    server, claim = make_server('rename-command EVALSHA ""', 'rename-command AUTH ""'), new_claim("a")
+
+    class Failing(CredentialProvider):
+        async def get_credentials_async(self) -> tuple[str, str]:
+            return self.get_credentials()
+
+        def get_credentials(self) -> tuple[str, str]:
+            raise OSError(claim.owner)
+
+    for client in server.client(), server.client(password=claim.owner), server.client(credential_provider=Failing()):
+        with pytest.raises(StoreError) as raised:
+            await RedisStore(client).renew(claim, timeout=TIMEOUT)
+        assert claim.owner[:8] not in "".join(traceback.format_exception(raised.value))
+        assert raised.value.__context__ is None
+
+
+def test_bad_arguments() -> None:
+    with pytest.raises(ConfigurationError, match="prefix"):
+        RedisStore(Redis(), prefix="{a}")
+    with pytest.raises(ConfigurationError, match="min_replicas"):
+        RedisStore(Redis(), min_replicas=-1)
+    with pytest.raises(ConfigurationError, match="pass a client"):
+        RedisStore("redis://")  # type: ignore[arg-type]
+    with pytest.raises(ConfigurationError, match="master_for"):
+        RedisStore(Sentinel([]).slave_for("main"))

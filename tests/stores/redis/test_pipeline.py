@@ -1,0 +1,125 @@
+"""Lost replies, black holes and cancellations on the shared connection."""
+
+import asyncio
+import time
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import (
+    FencedLock,
+    Lease,
+    LeaseLost,
+    StoreUnavailable,
+)
+from aioelect.stores import Granted, RedisStore
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim
+from support.servers import Server
+from support.wait import eventually
+
+
+async def test_timeout_fails_only_its_caller(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client())
+    await cycle(store, "warm")
+    replies = proxy.reply(connection=0).hold()
+    hasty = asyncio.create_task(ask(store, new_claim("a"), timeout=0.05))
+    patient = asyncio.create_task(store.read_record("missing", timeout=TIMEOUT))
+    with pytest.raises(StoreUnavailable) as raised:
+        await hasty
+    assert raised.value.reason == "timeout"
+    await cycle(store, "b")
+    replies.release()
+    assert await patient is None
+    await eventually(lambda: proxy.connections == [1])
+
+
+async def test_cancellations_mix_up_no_replies(server: Server, redis: Redis) -> None:
+    store = RedisStore(redis)
+    server.call("MSET", *(part for n in range(200) for part in (key(str(n), ":record"), str(n))))
+    reads = []
+    for n in range(200):
+        reads.append(asyncio.create_task(store.read_record(str(n), timeout=TIMEOUT)))
+        await asyncio.sleep(0)
+        if n % 2:
+            reads[-1].cancel()
+    assert await asyncio.gather(*reads[::2]) == [str(n) for n in range(0, 200, 2)]
+
+
+async def test_blocked_loop_is_no_timeout(server: Server, redis: Redis) -> None:
+    store = RedisStore(redis)
+    await cycle(store, "warm")
+    asking = asyncio.create_task(ask(store, new_claim("a"), timeout=1))
+    for _ in range(2):  # one turn to queue the request, and one to write it
+        await asyncio.sleep(0)
+    time.sleep(1.1)
+    assert server.call("EXISTS", key("a"))
+    assert isinstance(await asking, Granted)
+
+
+async def test_slow_handshake_goes_on(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client(db=1))
+    first = proxy.reply("SELECT").hold()
+    proxy.reply("SELECT", times=None, nth=2).hold()
+    for attempt in range(4):
+        with pytest.raises(StoreUnavailable):
+            await ask(store, new_claim("a"), timeout=0.02)
+        await eventually(lambda: len(proxy.names("SELECT")) > attempt)  # noqa: B023
+    await eventually(lambda: len(proxy.connections) == 2)
+    first.release()
+    async with FencedLock(store, "a", ttl=5, wait=TIMEOUT):  # so the requests that timed out were never sent
+        pass
+
+
+async def test_broken_connection_fails_at_once(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client())
+    proxy.request().cut(reset=True)
+    with pytest.raises(StoreUnavailable, match="no connection"):
+        await ask(store, new_claim("a"), timeout=LONG)
+    await cycle(store, "a")
+
+
+async def test_aclose_ends_requests(proxy: Proxy) -> None:
+    store, rule = RedisStore(proxy.client()), proxy.request().hold()
+    asking = asyncio.create_task(ask(store, new_claim("a"), timeout=LONG))
+    await rule.reached()
+    await store.aclose()
+    with pytest.raises(StoreUnavailable):
+        await asking
+
+
+async def test_lost_replies(server: Server, proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    await cycle(store, name)
+    acquire = proxy.reply().cut()
+    async with Lease(store, name, ttl=LONG):
+        release = proxy.reply("EVALSHA").cut()
+    assert acquire.hits and release.hits
+    assert not server.call("EXISTS", key(name))
+
+
+async def test_undo_follows_its_acquisition(server: Server, proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    await cycle(store, "warm")
+    rule = proxy.request().hold()
+    acquiring = asyncio.create_task(FencedLock(store, name, ttl=LONG).acquire())
+    await rule.reached()
+    acquiring.cancel()
+    await asyncio.sleep(0.05)
+    rule.release()
+    await asyncio.wait({acquiring})
+    await eventually(lambda: server.call("KEYS", key(name, "*")) == [key(name, ":fence").encode()])
+
+
+async def test_holder_survives_a_hung_connection(proxy: Proxy, name: str) -> None:
+    async with FencedLock(proxy.client(), name, ttl=6) as term:
+        proxy.black_hole(proxy.connections[-1])
+        await asyncio.sleep(term.remaining() + 0.1)
+        term.check()
+
+
+async def test_black_hole_ends_the_work(proxy: Proxy, name: str) -> None:
+    with pytest.raises(LeaseLost, match="no renewal"):
+        async with FencedLock(proxy.client(socket_timeout=None), name, ttl=1):
+            proxy.black_hole()
+            await asyncio.Future()

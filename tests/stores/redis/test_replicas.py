@@ -1,0 +1,60 @@
+"""Locks that count only once replicas or the disk have them."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import (
+    FencedLock,
+    Lease,
+    Semaphore,
+    StoreRejected,
+    StoreUnavailable,
+)
+from aioelect.stores import Granted, RedisStore
+from support.redis_locks import LONG, TIMEOUT, ask, key, new_claim, take
+from support.servers import Server
+from support.wait import eventually
+
+
+async def test_lock_and_permit_are_on_the_replica(own_server: Server, replica: Server, name: str) -> None:
+    store = RedisStore(own_server.client(), min_replicas=1)
+    async with FencedLock(store, name), Semaphore(store, name, 2):
+        assert replica.call("EXISTS", key(name), key(name, "#0")) == 2
+
+
+async def test_unconfirmed_lock_is_undone(server: Server, redis: Redis, name: str) -> None:
+    with pytest.raises(StoreUnavailable):
+        await Lease(RedisStore(redis, min_replicas=1), name, ttl=7).acquire()
+    assert not server.call("EXISTS", key(name))
+
+
+async def test_waiting_holds_up_no_renewal(own_server: Server, replica: Server) -> None:
+    store = RedisStore(own_server.client(), min_replicas=1)
+    held = await take(store, "held")
+    replica.pause()
+    asking = asyncio.create_task(ask(store, new_claim("new"), timeout=LONG))
+    await eventually(lambda: own_server.info("clients")["blocked_clients"] == "1")
+    assert await store.renew(held, timeout=TIMEOUT)
+    assert not asking.done()
+    replica.resume()
+    assert isinstance(await asking, Granted)
+
+
+@pytest.mark.full
+async def test_fsync(make_server: Callable[..., Server], name: str) -> None:
+    server = make_server(version="redis-7.4", appendonly="yes")
+    await take(RedisStore(server.client(), fsync=True), name)
+    server.kill()
+    await server.astart()
+    assert server.call("EXISTS", key(name))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("server_version", "advice"), [("redis-6.2", "newer"), ("redis-7.4", "appendonly yes")])
+async def test_fsync_is_refused(server: Server, redis: Redis, name: str, advice: str) -> None:
+    with pytest.raises(StoreRejected, match=advice):
+        await FencedLock(RedisStore(redis, fsync=True), name).acquire()
+    assert not server.call("EXISTS", key(name))

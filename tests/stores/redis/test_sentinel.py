@@ -1,0 +1,63 @@
+"""Finding and following the master."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from redis.asyncio import Sentinel
+
+from aioelect import (
+    FencedLock,
+    StoreUnavailable,
+)
+from aioelect.stores import RedisStore
+from support.redis_locks import LONG, TIMEOUT, key, subscribed, take
+from support.servers import ServerFailed, free_port
+from support.topologies import SentinelGroup
+from support.wait import eventually
+
+
+async def test_hung_sentinels(sentinel: SentinelGroup, name: str) -> None:
+    sentinel.sentinels[0].pause()
+    async with FencedLock(sentinel.client(), name, ttl=LONG, wait=TIMEOUT) as term:
+        for other in sentinel.sentinels:
+            other.pause()
+        for _ in range(2):
+            await asyncio.sleep(0.2)
+            await term.renew()
+
+
+async def test_master_dies(sentinel: SentinelGroup, name: str) -> None:
+    store = RedisStore(sentinel.client(), min_replicas=1)
+    claim = await take(store, name)
+    waiter = asyncio.create_task(FencedLock(sentinel.client(), name, ttl=LONG).acquire())
+    await subscribed(sentinel.master, name)
+    sentinel.master.kill()
+    await subscribed(await sentinel.promoted(40), name)
+    assert await store.release(claim, timeout=TIMEOUT)
+    await (await waiter).release()
+
+
+async def test_old_master_keeps_running(sentinel: SentinelGroup, name: str) -> None:
+    store = RedisStore(sentinel.client())
+    claim = await take(store, name)
+    await eventually(lambda: sentinel.replica.call("EXISTS", key(name)), TIMEOUT)
+    sentinel.master.call("ACL", "SETUSER", "default", "-slaveof", "-replicaof", "-client")  # so it is never demoted
+
+    def fail_over() -> bool:
+        with suppress(ServerFailed):  # the sentinel may not trust the replica yet
+            return bool(sentinel.sentinels[0].call("SENTINEL", "FAILOVER", sentinel.name))
+        return False
+
+    await eventually(fail_over, TIMEOUT)
+    new = await sentinel.promoted()
+    new.call("DEL", key(name))
+    assert not await store.renew(claim, timeout=TIMEOUT)
+    assert sentinel.master.call("EXISTS", key(name))
+
+
+async def test_no_sentinel() -> None:
+    client = Sentinel([("127.0.0.1", free_port())], sentinel_kwargs={"password": "hunter2"}).master_for("main")
+    with pytest.raises(StoreUnavailable, match="no sentinel") as raised:
+        await take(RedisStore(client), "a")
+    assert "hunter2" not in str(raised.value)

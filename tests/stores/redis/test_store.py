@@ -1,0 +1,147 @@
+"""Keys, tokens, permits and round trips."""
+
+import asyncio
+import secrets
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import (
+    FencedLock,
+    Lease,
+    NotAcquired,
+    Semaphore,
+    StoreRejected,
+)
+from aioelect.stores import Granted, Held, RedisStore
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, take
+from support.servers import Server
+from support.wait import eventually
+
+
+async def test_what_a_name_leaves(server: Server, redis: Redis, name: str) -> None:
+    async with FencedLock(redis, name, ttl=30):
+        assert 0 < server.call("PTTL", key(name)) <= 30_000
+    assert server.call("KEYS", "*") == [key(name, ":fence").encode()]
+    assert 30_000 < server.call("PTTL", key(name, ":fence")) <= 90_000
+
+
+async def test_lock_of_version_0_1(server: Server, redis: Redis, name: str) -> None:
+    server.call("SET", key(name), f"{secrets.token_hex(24)} old-pod", "EX", LONG)
+    with pytest.raises(NotAcquired, match="old-pod"):
+        await Lease(redis, name).acquire()
+
+
+@pytest.mark.parametrize("command", ["SET", "LPUSH"])
+async def test_foreign_key_is_left_alone(each_server: Server, redis: Redis, name: str, command: str) -> None:
+    store = RedisStore(redis)
+    claim = await take(store, name)
+    each_server.call("DEL", key(name))
+    each_server.call(command, key(name), "theirs")
+    assert not await store.renew(claim, timeout=TIMEOUT)
+    assert not await store.release(claim, timeout=TIMEOUT)
+    with pytest.raises(StoreRejected, match="another program"):
+        await FencedLock(store, name).acquire()
+    assert each_server.call("PTTL", key(name)) == -1
+
+
+async def test_tokens_rise_without_the_counter(server: Server, redis: Redis, name: str) -> None:
+    first = await cycle(RedisStore(redis), name)
+    server.call("FLUSHALL")
+    assert await cycle(RedisStore(redis), name) > first
+
+
+async def test_tokens_rise_when_the_clock_is_behind(each_server: Server, redis: Redis, name: str) -> None:
+    holder, witness, ahead = RedisStore(redis), RedisStore(redis), 4 * 10**15
+    each_server.call("SET", key(name, ":fence"), ahead)
+    assert await ask(holder, new_claim(name)) == Granted(ahead + 1)
+    await ask(witness, new_claim(name))
+    for store in holder, witness:
+        each_server.call("FLUSHALL")
+        assert await cycle(store, name) == ahead + 2
+
+
+async def test_counter_overflow(each_server: Server, redis: Redis, name: str) -> None:
+    store = RedisStore(redis)
+    each_server.call("SET", key(name, ":fence"), 2**53 - 2)
+    assert await cycle(store, name) == 2**53 - 1
+    with pytest.raises(StoreRejected, match=r"2\^53"):
+        await take(store, name)
+    assert not each_server.call("EXISTS", key(name))
+    await cycle(store, "another")
+
+
+async def test_renewal_keeps_the_counter(server: Server, redis: Redis, name: str) -> None:
+    store = RedisStore(redis)
+    claim = await take(store, name)
+    server.call("EXPIRE", key(name, ":fence"), 60)
+    await store.renew(claim, timeout=TIMEOUT)
+    assert server.call("TTL", key(name, ":fence")) > LONG
+
+
+async def test_free_lock_takes_two_round_trips(each_server: Server, proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    for _ in range(2):
+        await cycle(store, name)
+    native = [command for command in ("DELEX", "DELIFEQ") if each_server.call("COMMAND", "INFO", command)[0]]
+    proxy.commands.clear()
+    claim = await take(store, name)
+    replies = proxy.reply().hold()
+    releasing = asyncio.create_task(store.release(claim, timeout=TIMEOUT))
+    await eventually(lambda: len(proxy.names("EVALSHA")) == 2)
+    replies.release()
+    assert await releasing
+    assert proxy.names() == ["EVALSHA", *native, "EVALSHA"]
+    assert proxy.accepted == 1
+
+
+async def test_scripts_are_loaded_again(server: Server, redis: Redis, name: str) -> None:
+    store = RedisStore(redis)
+    for _ in range(2):
+        server.call("SCRIPT", "FLUSH")
+        await cycle(store, name)
+
+
+async def test_last_permit_takes_one_command(proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    for _ in range(9):
+        await take(store.any_permit(10), name)
+    proxy.commands.clear()
+    await take(store.any_permit(10), name)
+    assert proxy.names() == ["EVALSHA"]
+    assert isinstance(await ask(store.any_permit(10), new_claim(name)), Held)
+
+
+async def test_repeated_request_takes_no_second_permit(redis: Redis, name: str) -> None:
+    store, claim = RedisStore(redis), new_claim(name)
+    other = await take(store.any_permit(2), name)
+    granted = await ask(store.any_permit(2), claim)
+    await store.any_permit(2).release(other, timeout=TIMEOUT)
+    assert await ask(store.any_permit(2), claim) == granted
+    assert await store.any_permit(2).release(claim, timeout=TIMEOUT)  # as an undo does, which knows no number
+    assert await store.names(timeout=TIMEOUT) == []
+
+
+async def test_permits_are_locks(redis: Redis) -> None:
+    store = RedisStore(redis, prefix="[a]*")
+    await take(RedisStore(redis, prefix="a"), "elsewhere")
+    async with FencedLock(store, "api"), FencedLock(store, "api#0"), Semaphore(store, "api", 1000) as term:
+        assert await store.names(timeout=TIMEOUT) == ["api", "api#0", "api#1"]
+        holder = await store.holder("api#1", timeout=TIMEOUT)
+        assert holder and holder.token == term.token
+
+
+async def test_only_elections_are_announced(own_server: Server) -> None:
+    store = RedisStore(own_server.client())
+    await take(store, "lock")
+    assert "cmdstat_publish" not in own_server.info("commandstats")
+    await ask(store, new_claim("election")._replace(metadata="{}"))
+    assert "cmdstat_publish" in own_server.info("commandstats")
+
+
+async def test_damaged_record_can_be_replaced(server: Server, redis: Redis, name: str) -> None:
+    store = RedisStore(redis)
+    server.call("SET", key(name, ":record"), b"\xff")
+    damaged = await store.read_record(name, timeout=TIMEOUT)
+    assert await store.write_record(name, "new", expected=damaged, timeout=TIMEOUT)

@@ -1,0 +1,46 @@
+"""For tests of the Redis store: its keys as the docs give them, and single requests."""
+
+import secrets
+
+from aioelect.stores import Claim, Granted, Held, Locking
+from support.servers import Server
+from support.wait import eventually
+
+LONG = 120  # a ttl that outlasts the test, so that no timer can stand in for a message
+TIMEOUT = 20
+
+
+def key(name: str, suffix: str = "") -> str:
+    return f"aioelect:{{{name}}}{suffix}"
+
+
+def new_claim(name: str, ttl: float = LONG) -> Claim:
+    return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+
+
+async def ask(store: Locking, claim: Claim, *, queue: bool = False, timeout: float = TIMEOUT) -> Granted | Held:
+    return await store.acquire(claim, queue=queue, timeout=timeout)
+
+
+async def take(store: Locking, name: str, ttl: float = LONG) -> Claim:
+    claim = new_claim(name, ttl)
+    assert isinstance(await ask(store, claim), Granted)
+    return claim
+
+
+async def cycle(store: Locking, name: str) -> int:
+    """Acquire, renew and release, which also loads the scripts. Return the token."""
+    claim = new_claim(name)
+    answer = await ask(store, claim)
+    assert isinstance(answer, Granted) and answer.token
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert await store.release(claim, timeout=TIMEOUT)
+    return answer.token
+
+
+async def queued(server: Server, name: str, count: int = 1) -> None:
+    await eventually(lambda: server.call("ZCARD", key(name, ":queue")) == count, TIMEOUT)
+
+
+async def subscribed(server: Server, name: str, count: int = 1) -> None:
+    await eventually(lambda: server.call("PUBSUB", "NUMSUB", key(name, ":events:0"))[1] == count, TIMEOUT)
