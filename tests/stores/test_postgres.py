@@ -195,10 +195,11 @@ async def test_renewal_passes_a_crowd(store: PostgresStore, postgres: str, admin
 async def test_hung_sessions_cost_one_timeout(store: PostgresStore, postgres: str) -> None:
     claims = [new_claim(name) for name in "abc"]
     await asyncio.gather(*(take(store, claim) for claim in claims))
-    with hanging(*sessions(postgres)):
-        with pytest.raises(StoreUnavailable):
-            await store.renew(claims[0], timeout=0.2)
-        assert await store.renew(claims[0], timeout=TIMEOUT)
+    for _ in range(3):
+        with hanging(*sessions(postgres)):
+            with pytest.raises(StoreUnavailable):
+                await store.renew(claims[0], timeout=0.2)
+            assert await store.renew(claims[0], timeout=TIMEOUT)
 
 
 async def test_silent_server(shared_postgres: Postgres, postgres: str) -> None:

@@ -136,7 +136,7 @@ class Database:
             raise  # the connection is fine
         except BaseException:
             # The others may be dead or read-only too, and a renewal has too few tries to find that out one by one.
-            self._suspect_pids = {other.get_server_pid() for other in self._connections}
+            self._suspect_pids = {other.get_server_pid() for other in self._connections if not other.is_closed()}
             with suppress(asyncpg.InterfaceError):  # already closed
                 connection.terminate()
             raise
