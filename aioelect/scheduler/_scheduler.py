@@ -1,5 +1,6 @@
 """`Scheduler`: what users hold."""
 
+import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -23,6 +24,8 @@ from aioelect.scheduler._rules import adopt
 from aioelect.scheduler._schedules import Schedule, as_schedule, utc_now
 
 F = TypeVar("F", bound=Callable[[Run], object] | Callable[[], object])
+
+_READS_AT_ONCE = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +200,10 @@ class Scheduler:
         Raises:
             StoreError: the store didn't answer, or refused.
         """
-        return {job: await self._status(job) for job in sorted(await self._index.read())}
+        jobs, states = sorted(await self._index.read()), list[JobStatus]()
+        for start in range(0, len(jobs), _READS_AT_ONCE):
+            states += await asyncio.gather(*map(self._status, jobs[start : start + _READS_AT_ONCE]))
+        return dict(zip(jobs, states, strict=True))
 
     async def request_run(self, job: str) -> None:
         """Ask for an extra run now, or after the run in hand, without waiting for it. Any process may ask.
