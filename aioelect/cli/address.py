@@ -104,7 +104,7 @@ def _sentinel_client(url: SplitResult, service: str, database: str) -> Redis:
     def parse(place: str, options: dict[str, str]) -> dict[str, Any]:
         return {**parse_url(f"redis://{place}?{urlencode(options)}"), "ssl": url.scheme.startswith("rediss")}
 
-    addresses = [(place.hostname, place.port or _SENTINEL_PORT) for place in places]
+    addresses = [(str(place.hostname), place.port or _SENTINEL_PORT) for place in places]
     sentinel = Sentinel(addresses, sentinel_kwargs=parse("", for_sentinels))  # type: ignore[no-untyped-call,unused-ignore]
     return cast("Redis", sentinel.master_for(unquote(service), **parse(f"{login}{at}/{database}", for_master)))
 
