@@ -1,6 +1,7 @@
 """Fixtures for real servers, their clients and the fault proxy. README.md in this folder lists them."""
 
 import asyncio
+import os
 import secrets
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -52,6 +53,8 @@ hypothesis.settings.load_profile("aioelect")
 
 
 def pytest_configure() -> None:
+    # If asyncpg is cancelled just as it offers TLS, it leaves a failed future behind, which `loop_errors` would report.
+    os.environ["PGSSLMODE"] = "disable"
     # Under nohup or a shell's "&" some signals are ignored, and child processes would inherit that.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         if signal.getsignal(number) is signal.SIG_IGN:

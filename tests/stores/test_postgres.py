@@ -198,7 +198,7 @@ async def test_hung_sessions_cost_one_timeout(store: PostgresStore, postgres: st
     for _ in range(3):
         with hanging(*sessions(postgres)):
             with pytest.raises(StoreUnavailable):
-                await store.renew(claims[0], timeout=0.2)
+                await store.renew(claims[0], timeout=1)
             assert await store.renew(claims[0], timeout=TIMEOUT)
 
 

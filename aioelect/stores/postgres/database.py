@@ -69,7 +69,7 @@ class Database:
                         await stack.enter_async_context(self._turns.setdefault(order, asyncio.Lock()))
                     if not urgent:
                         await stack.enter_async_context(self._slots)
-                async with self._borrow(max(timeout, _CONNECT_TIMEOUT)) as connection, asyncio.timeout(timeout):
+                async with self._borrow(timeout) as connection, asyncio.timeout(timeout):
                     if asyncio.get_running_loop().time() < deadline:
                         return await self._fetch(connection, query, args)
             raise TimeoutError
@@ -127,21 +127,26 @@ class Database:
     @asynccontextmanager
     async def _borrow(self, timeout: float) -> AsyncIterator[asyncpg.Connection]:
         pool = await self._pool
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(max(timeout, _CONNECT_TIMEOUT)):
             while (connection := await pool.acquire()).get_server_pid() in self._suspect_pids:
                 connection.terminate()
+        slow = asyncio.get_running_loop().call_later(timeout / 2, self._suspect_all)  # before the caller tries again
         try:
             yield connection
         except (asyncpg.LockNotAvailableError, asyncpg.TransactionRollbackError):
             raise  # the connection is fine
         except BaseException:
-            # The others may be dead or read-only too, and a renewal has too few tries to find that out one by one.
-            self._suspect_pids = {other.get_server_pid() for other in self._connections if not other.is_closed()}
+            self._suspect_all()
             with suppress(asyncpg.InterfaceError):  # already closed
                 connection.terminate()
             raise
         finally:
+            slow.cancel()
             await pool.release(connection)
+
+    def _suspect_all(self) -> None:
+        """If one connection is dead or read-only, all may be. A renewal has too few tries to test them one by one."""
+        self._suspect_pids = {each.get_server_pid() for each in self._connections if not each.is_closed()}
 
     async def _fetch(
         self, connection: asyncpg.Connection, query: str, args: tuple[object, ...]
