@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from aioelect._core import clock, timing
 from aioelect._core.settings import Settings
 from aioelect._core.store import Claim, Locking, Store
-from aioelect._core.tasks import spawn
+from aioelect._core.tasks import current_task, spawn
 from aioelect.errors import StoreError, StoreRejected
 from aioelect.events import RequestFailed
 
@@ -27,6 +27,8 @@ async def release(settings: Settings, store: Locking, claim: Claim, *, again: bo
         try:
             # After a lost reply, "not yours" may be our own doing.
             return await store.release(claim, again=again, keep=keep, timeout=timeout) or failures > 0
+        except asyncio.CancelledError:  # a shutdown is cancelling all tasks, and the request may not have been sent
+            current_task().uncancel()
         except StoreError as error:
             settings.emit(RequestFailed(settings.name, settings.kind, "release", error, failures + 1))
             if isinstance(error, StoreRejected):

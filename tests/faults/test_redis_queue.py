@@ -184,3 +184,14 @@ async def test_idle_waiter_is_silent(redis: Redis, proxy: Proxy, name: str) -> N
         await asyncio.sleep(1.5)
         assert len(proxy.commands) <= 2
     await gets_in(waiter)
+
+
+@pytest.mark.parametrize(("round_trip", "least_ms"), [(0, 350), (0.2, 650)])
+async def test_reservation_covers_polling_and_distance(
+    server: Server, proxy: Proxy, name: str, round_trip: float, least_ms: int
+) -> None:
+    store, claim = RedisStore(proxy.client()), new_claim(name)
+    proxy.reply(times=None).delay(round_trip)
+    await take(store, name)
+    await ask(store, claim, queue=True)
+    assert int(server.call("HGET", key(name, ":waiters"), claim.waiter).split()[0]) >= least_ms

@@ -229,3 +229,18 @@ def test_fork(server: Server) -> None:
         asyncio.run(main())
     """
     run(script, server)
+
+
+def test_loop_ends_during_a_release(server: Server) -> None:
+    script = """
+        async def main(turns):
+            term = await FencedLock(redis, str(turns), ttl=120).acquire()
+            releasing = asyncio.create_task(term.release())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+
+        for turns in range(6):
+            asyncio.run(main(turns))
+    """
+    run(script, server)
+    assert server.call("KEYS", key("*")) == []
