@@ -72,7 +72,7 @@ def _compare(load: _Load, quick: bool) -> Rows:
 
 
 async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds: float) -> _Slice:
-    count, longest_wait, end = 0, 0.0, begin + seconds
+    count, longest_wait, end = 0.0, 0.0, begin + seconds
 
     async def repeat(name: str) -> None:
         nonlocal count, longest_wait
@@ -82,7 +82,9 @@ async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds
                     longest_wait = max(longest_wait, now - asked_at)
                 if load.one_name:
                     await asyncio.sleep(0.001)
-            count += begin <= time.monotonic() < end
+            # Count the part that lies in the slice: 1,000 tasks move in step, so whole locks come in thousands.
+            done_at = time.monotonic()
+            count += max(0.0, min(done_at, end) - max(asked_at, begin)) / (done_at - asked_at)
 
     async with connect(library, port, load.tasks) as lock:
         await asyncio.gather(*(repeat("hot" if load.one_name else f"name:{n}") for n in range(load.tasks)))

@@ -173,6 +173,14 @@ async def test_acquire_stays_behind_release(proxy: Proxy, new_store: NewStore, c
     assert isinstance(answer, Granted)
 
 
+async def test_others_go_first_after_a_release(store: KubernetesStore) -> None:
+    lock = FencedLock(store, "a", ttl=100)
+    async with lock:
+        left_at = time.monotonic()
+    async with lock:
+        assert time.monotonic() - left_at >= 0.1
+
+
 async def test_renewals_wake_nobody(store: KubernetesStore, claim: Claim) -> None:
     hints: list[float] = []
     later: list[float] = []
