@@ -8,7 +8,7 @@ import os
 import selectors
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import Future
 from typing import TypeVar
 
@@ -20,33 +20,22 @@ class BackgroundLoop:
 
     def __init__(self) -> None:
         self._starting = threading.Lock()
-        self._started = False
-        self._loop: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread_id: int | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
 
     def submit(self, coroutine: Coroutine[object, None, T]) -> Future[T]:
         """Run a coroutine in the loop."""
         with self._starting:
-            if not self._started:
-                _start_thread(self._run)
-                self._started = True
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop.result())
+            if self._loop is None:
+                loop = _new_loop()
+                self._thread = threading.Thread(target=loop.run_forever, name="aioelect", daemon=True)
+                self._thread.start()
+                self._loop = loop
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def can_wait(self) -> bool:
         """Return False where waiting for the loop would hang. The garbage collector may close a generator there."""
-        return threading.get_native_id() != self._thread_id and not sys.is_finalizing()
-
-    def _run(self) -> None:
-        # Not epoll: a forked child shares it, and would unregister our sockets when it closes its copies.
-        selector = selectors.SelectSelector() if sys.platform == "win32" else selectors.PollSelector()
-        try:
-            loop = asyncio.SelectorEventLoop(selector)
-        except OSError as error:
-            self._loop.set_exception(error)
-            return
-        self._loop.set_result(loop)
-        self._thread_id = threading.get_native_id()
-        loop.run_forever()
+        return threading.current_thread() is not self._thread and not sys.is_finalizing()
 
 
 _loops: dict[int, BackgroundLoop] = {}
@@ -58,10 +47,12 @@ def background_loop() -> BackgroundLoop:
     return _loops.get(pid) or _loops.setdefault(pid, BackgroundLoop())
 
 
-def _start_thread(function: Callable[[], None]) -> None:
+def _new_loop() -> asyncio.AbstractEventLoop:
     monkey = sys.modules.get("gevent.monkey")
     if monkey and monkey.is_module_patched("threading"):
-        # A patched thread is a greenlet: busy code would delay renewals, and Django would see a running event loop.
-        monkey.get_original("_thread", "start_new_thread")(function, ())
-    else:
-        threading.Thread(target=function, name="aioelect", daemon=True).start()
+        from aioelect.blocking._gevent import GeventLoop  # noqa: PLC0415 - optional
+
+        return GeventLoop()
+    # Not epoll: a forked child shares it, and would unregister our sockets when it closes its copies.
+    selector = selectors.SelectSelector() if sys.platform == "win32" else selectors.PollSelector()
+    return asyncio.SelectorEventLoop(selector)

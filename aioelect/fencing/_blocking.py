@@ -2,8 +2,8 @@
 
 # ruff: noqa: PLC0415 - SQLAlchemy is optional
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -44,9 +44,7 @@ class PostgresGuard(Generic[S]):
             message = f"target is a {type(target).__name__}: pass SQLAlchemy's sessionmaker or Session"
             raise ConfigurationError(message, reason="target")
         self._driver = sqlalchemy_sync
-        self._session: Callable[[], AbstractContextManager[S]] = (
-            target if isinstance(target, sessionmaker) else lambda: nullcontext(target)
-        )
+        self._target = target
         self._table = _sql.identifier("table", table)
 
     @contextmanager
@@ -68,7 +66,8 @@ class PostgresGuard(Generic[S]):
 
     @contextmanager
     def _begin(self) -> Iterator[S]:
-        with self._session() as session:
+        session: S
+        with self._target() if callable(self._target) else nullcontext(self._target) as session:
             self._driver.end_reading(session)
             with session.begin():
                 yield session

@@ -14,6 +14,7 @@ from aioelect.blocking import Elector, FencedLock
 warnings.filterwarnings("ignore", ".*multi-threaded")
 url = sys.argv[1]
 """
+GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 
 async def run(server: Server, script: str, before: str = "") -> None:
@@ -26,11 +27,12 @@ def is_held(server: Server, name: str) -> bool:
     return bool(server.call("EXISTS", f"aioelect:{{{name}}}"))
 
 
-async def test_forked_child_holds_nothing(server: Server) -> None:
+@pytest.mark.parametrize("before", ["", GEVENT], ids=["threads", "gevent"])
+async def test_forked_child_holds_nothing(server: Server, before: str) -> None:
     script = """
         lock = FencedLock(url, "stock", ttl=60, wait=0)
         with lock as term:
-            if os.fork() == 0:
+            if (child := os.fork()) == 0:
                 assert not term.is_valid
                 with FencedLock(url, "other"):
                     gc.collect()
@@ -38,9 +40,28 @@ async def test_forked_child_holds_nothing(server: Server) -> None:
                     lock.acquire()
                 except NotAcquired:
                     sys.exit(7)  # through the parent's block
-            assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     """
-    await run(server, script)
+    await run(server, script, before)
+
+
+async def test_greenlets_never_see_the_loop(server: Server) -> None:
+    script = """
+        import asyncio, contextlib, gevent, greenlet
+
+        def on_switch(*_):
+            with contextlib.suppress(RuntimeError):
+                print(asyncio.get_running_loop(), file=sys.stderr)
+
+        def work():
+            with FencedLock(url.replace("127.0.0.1", "localhost"), "stock"):
+                time.sleep(0.01)
+
+        greenlet.settrace(on_switch)
+        gevent.joinall([gevent.spawn(work) for _ in range(10)], raise_error=True)
+        greenlet.settrace(None)
+    """
+    await run(server, script, GEVENT)
 
 
 async def test_exit_releases_no_lock_in_use(server: Server) -> None:

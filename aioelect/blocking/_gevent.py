@@ -1,0 +1,69 @@
+"""An event loop for a process that gevent has patched, where the background thread is only a greenlet.
+
+All greenlets see the running loop, and Django refuses queries while there is one. So this loop stops after each
+iteration, and waits while it is stopped. A real thread is no way out: gevent's locks can hang between two threads.
+"""
+
+import asyncio
+import os
+import selectors
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+import gevent
+import gevent.event
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class GeventLoop(asyncio.SelectorEventLoop):
+    """Lets other greenlets run only between its iterations."""
+
+    def __init__(self) -> None:
+        self._deferred = _DeferredSelector(self.stop)
+        super().__init__(self._deferred)
+        self.set_default_executor(_GreenletExecutor())
+
+    def run_forever(self) -> None:
+        pid = os.getpid()
+        while os.getpid() == pid:  # unlike a thread, a greenlet survives a fork
+            super().run_forever()
+            self._deferred.wait()
+        gevent.event.Event().wait()  # forever: `threading` has forgotten this thread, and would raise at its end
+
+
+class _DeferredSelector(selectors.PollSelector):
+    """Stops the loop where it would wait, and gives it the events in its next iteration."""
+
+    def __init__(self, stop: Callable[[], None]) -> None:
+        super().__init__()
+        self._stop = stop
+        self._timeout: float | None = 0
+        self._events: list[tuple[selectors.SelectorKey, int]] = []
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._stop()
+        self._timeout = 0 if self._events else timeout  # handling the events may schedule more work
+        return self._events
+
+    def wait(self) -> None:
+        self._events = super().select(self._timeout)
+
+
+class _GreenletExecutor(ThreadPoolExecutor):
+    """For DNS look-ups. The usual `submit()` would switch to other greenlets in the middle of an iteration."""
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(function(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - raised by the future
+                future.set_exception(error)
+
+        gevent.spawn(run)
+        return future
