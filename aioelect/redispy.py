@@ -158,7 +158,7 @@ class Lock(RedisPyLock):
         least = self._settings.ttl if replace_ttl else 0
         if additional_time < least and self._hold and self._hold.term.is_valid:
             if self._renew:
-                additional_time = least
+                additional_time, replace_ttl = 0, False
             else:
                 self._hold.term.resign()
         await super().do_extend(additional_time, replace_ttl)

@@ -37,8 +37,9 @@ from aioelect.fencing import RedisGuard
 from guarantees.clients import HOST, Address, make_lock, make_store
 
 address, form = Address(*json.loads(sys.argv[1])), sys.argv[2]
-store, redis = make_store(address), Redis(host=HOST, port=address.via[0])
-guard, freeze = RedisGuard(Redis.from_url(sys.argv[3])), asyncio.Event()
+patient = dict(socket_timeout=None, socket_connect_timeout=None)
+store, redis = make_store(address), Redis(host=HOST, port=address.via[0], **patient)
+guard, freeze = RedisGuard(Redis.from_url(sys.argv[3], **patient)), asyncio.Event()
 
 async def write(term):
     try:

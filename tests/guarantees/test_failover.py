@@ -50,7 +50,8 @@ async def test_failover(deployment: Deployment, a: Instance, b: Instance, name: 
 
 @on("min_replicas")
 async def test_confirmed(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
-    assert (replica := deployment.replica)
+    replica = deployment.replica
+    assert replica
     term = await a.acquire(name)
     deployment.masters[0].kill()
     replica.call("REPLICAOF", "NO", "ONE")

@@ -5,6 +5,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -271,3 +272,23 @@ async def test_election_without_a_minority(store: QuorumStore, new_store: NewSto
             assert (leader := await b.leader()) and leader.identity == "a"
             a.stop()
             assert (await b.wait_elected()).token > first.token
+
+
+async def test_abstention_counts_from_the_restart(new_store: NewStore, servers: list[Server]) -> None:
+    await new_store(longest_ttl=1).commission()
+    for server in servers:
+        server.restart(keep_data=True)
+    await eventually(lambda: int(servers[-1].info()["uptime_in_seconds"]) >= 3, 20)
+    assert isinstance(await new_store(longest_ttl=1).acquire(new_claim(), queue=False, timeout=20), Granted)
+
+
+async def test_documented_rights(store: QuorumStore, servers: list[Server]) -> None:
+    page = (Path(__file__).parents[3] / "docs" / "stores" / "redis.md").read_text()
+    rights = page.partition(">PASSWORD")[2].splitlines()[0].split()
+    for server in servers:
+        server.call("ACL", "SETUSER", "default", "resetkeys", *rights, "+info", "+hmget")
+    claim = new_claim()
+    assert isinstance(await store.acquire(claim, queue=True, timeout=20), Granted)
+    assert isinstance(await store.acquire(new_claim(), queue=True, timeout=20), Held)
+    assert await store.renew(claim, timeout=20)
+    assert await store.release(claim, timeout=20)
