@@ -215,7 +215,7 @@ async def test_overrun(faults: Faults, lock: FencedLock, caplog: pytest.LogCaptu
     await asyncio.sleep(1)
     term.resign()
     async with FencedLock(Faults(faults), "a"):
-        assert elapsed() == 20  # last renewed at 10 s, and then left to expire
+        assert 19.8 <= elapsed() <= 20  # last renewed at 10 s, and then left to expire
         assert "still running" in caplog.text
     async with lock:
         assert elapsed() == 60

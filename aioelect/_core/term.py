@@ -101,7 +101,7 @@ class LockTerm(Term):
     def remaining(self) -> float:
         if self.loss or self._over or self._pid != os.getpid():
             return 0.0
-        return max(0.0, self._until(timing.DEADLINE_AT))
+        return max(0.0, self._confirmed_at + timing.DEADLINE_AT * self.claim.ttl - clock.now())
 
     def check(self) -> None:
         if self.is_valid:
@@ -111,9 +111,6 @@ class LockTerm(Term):
         if self._over and not self.loss:
             raise NotHeld(f"{self.name!r} has been released", name=self.name)
         raise self._loss_error(self.loss.reason if self.loss else "expired")
-
-    def _until(self, share_of_ttl: float) -> float:
-        return self._confirmed_at + share_of_ttl * self.claim.ttl - clock.now()
 
     def _on_deadline(self) -> None:
         if self.is_valid:  # a renewal has moved it
@@ -162,7 +159,8 @@ class LockTerm(Term):
             self._renewal = None
 
     def _schedule_renewal(self) -> None:
-        self._renewal = self._loop.call_later(self._until(timing.RENEW_AT), self._start_renewal)
+        due = timing.renewal_due(self.claim.ttl, self._confirmed_at)
+        self._renewal = self._loop.call_later(due - clock.now(), self._start_renewal)
 
     def _start_renewal(self) -> None:
         self._renewal = spawn(self._renew_until_deadline())

@@ -51,6 +51,11 @@ class PerLoop(Generic[T]):
             entry.users -= 1
             entry.used = True
 
+    def peek(self) -> T | None:
+        """Return the resource of the running loop, if it is open."""
+        entry = self._open.get(asyncio.get_running_loop())
+        return entry.resource if entry else None
+
     async def aclose(self) -> None:
         """Close the resource of the running loop. The next use makes a new one."""
         if entry := self._open.get(asyncio.get_running_loop()):

@@ -65,8 +65,8 @@ class Connections:
 
     def is_subscribed(self, channel: str) -> bool:
         """Return whether the messages of a channel arrive. If not, its watchers poll."""
-        with self._open.use() as opened:
-            return opened.subscription.is_live(channel)
+        opened = self._open.peek()
+        return opened is not None and opened.subscription.is_live(channel)
 
     async def aclose(self) -> None:
         """Close the connections of the running event loop."""
