@@ -22,7 +22,7 @@ demo: $(VENV)/installed ## watch an election, a failover and a fence at work
 test: $(VENV)/group-test ## run the main tests on one real server (ARGS="-k lock" for some)
 	@$(PYTEST) -m "not full" $(ARGS)
 
-test-all: $(VENV)/group-dev $(VENV)/arq servers ## run all tests, on all servers
+test-all: $(VENV)/group-dev servers ## run all tests, on all servers
 	@$(PYTEST) $(ARGS)
 
 soak: $(VENV)/group-test servers ## explore new random faults and examples (SOAK=60 seconds for each soak)
@@ -68,10 +68,6 @@ $(VENV)/group-%: $(VENV)/installed
 	@$(INSTALL) 'pip>=25.1'
 	@$(INSTALL) --group $*
 	@touch $@
-
-# arq needs an older redis-py than the tests, so it gets a folder of its own.
-$(VENV)/arq: | $(BIN)/python
-	@$(INSTALL) --target $@ 'arq>=0.26'
 
 build/lowest.txt: pyproject.toml scripts/lowest.py
 	@mkdir -p build

@@ -1,6 +1,6 @@
 # The site (`make site`). It has the layout of the repository, see scripts/site.py: paths are the repository's.
 site_name: aioelect
-site_description: Locks and leader election for asyncio services on Redis and Valkey
+site_description: Locks, leader election and scheduled jobs for asyncio services, with fencing tokens
 site_dir: build/site
 use_directory_urls: false # the pages can be read from the disk, too, but not searched
 hooks: [scripts/site.py]
@@ -11,7 +11,7 @@ theme:
   font: false # no page loads fonts from elsewhere
   icon:
     logo: material/scale-balance
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.top, search.highlight, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.top, search.highlight, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -25,47 +25,49 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 
 nav:
-  - README.md
-  - Jobs:
-      - docs/scheduler.md
-      - docs/nightly.md
-      - docs/partitions.md
-      - docs/critical-section.md
-      - docs/semaphore.md
-      - docs/web-service.md
-      - docs/threads.md
-      - docs/deploys.md
-      - docs/other-schedulers.md
+  - Overview: README.md
+  - docs/getting-started.md
   - Guides:
-      - docs/options.md
-      - docs/behaviour.md
-      - docs/following.md
-      - docs/periodic.md
-      - docs/fencing.md
-      - docs/testing.md
-      - docs/cli.md
-      - docs/migrating.md
-  - Running it:
-      - docs/operations.md
-      - docs/metrics.md
-      - docs/guarantees.md
-      - docs/performance.md
-      - docs/stores.md
-      - docs/postgres.md
-      - docs/etcd.md
+      - docs/guides/locks.md
+      - docs/guides/elections.md
+      - docs/guides/scheduler.md
+      - docs/guides/fencing.md
+      - docs/guides/web-services.md
+      - docs/guides/threads.md
+      - docs/guides/testing.md
+      - docs/guides/other-schedulers.md
+      - docs/guides/migrating.md
+  - Stores:
+      - docs/stores/index.md
+      - docs/stores/redis.md
+      - docs/stores/quorum.md
+      - docs/stores/postgres.md
+      - docs/stores/etcd.md
+      - docs/stores/kubernetes.md
+      - docs/stores/guarantees.md
+  - Operations:
+      - docs/operations/deploys.md
+      - docs/operations/monitoring.md
+      - docs/operations/cli.md
   - Reference:
-      - docs/reference/aioelect.md
-      - docs/reference/blocking.md
-      - docs/reference/fastapi.md
+      - docs/reference/locks.md
+      - docs/reference/elections.md
+      - docs/reference/scheduler.md
+      - docs/reference/errors.md
+      - docs/reference/stores.md
       - docs/reference/fencing.md
-      - docs/reference/observing.md
-      - docs/reference/redispy.md
-      - docs/reference/store.md
+      - docs/reference/blocking.md
+      - docs/reference/integrations.md
+      - docs/reference/monitoring.md
       - docs/reference/testing.md
-  - The project:
-      - docs/architecture.md
+      - docs/reference/compatibility.md
+  - Project:
+      - docs/performance.md
       - benchmarks/results.md
+      - docs/architecture.md
       - CONTRIBUTING.md
+      - tests/README.md
+      - SECURITY.md
       - CHANGELOG.md
 
 # With --strict each of these fails the build.
@@ -74,8 +76,6 @@ validation:
   links: { not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn }
 
 markdown_extensions:
-  - admonition
-  - attr_list
   - tables
   - toc:
       permalink: true
@@ -83,9 +83,7 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
   - pymdownx.highlight
   - pymdownx.inlinehilite
-  - pymdownx.superfences:
-      custom_fences:
-        - { name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format }
+  - pymdownx.superfences
 
 plugins:
   - search
@@ -97,12 +95,13 @@ plugins:
             docstring_options: { ignore_init_summary: true, warn_unknown_params: false, warn_missing_types: false }
             docstring_section_style: list
             filters: ["!^_[^_]"]
-            heading_level: 3
+            heading_level: 2
+            inherited_members: true
             members_order: source
             merge_init_into_class: true
             separate_signature: true
-            show_root_full_path: false
             show_if_no_docstring: false
+            show_overloads: false
             show_root_heading: true
             show_signature_annotations: true
             show_source: false

@@ -4,27 +4,23 @@ A hook of mkdocs. The pages are those in PAGES and docs/. Every other file or fo
 of them links to becomes a page as well, which shows it.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from mkdocs.config.defaults import MkDocsConfig
-    from mkdocs.structure.files import Files
-    from mkdocs.structure.pages import Page
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files, InclusionLevel
+from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/results.md"]
+PAGES = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "tests/README.md", "benchmarks/results.md"]
 LINK = re.compile(r"(\]\(|^\[[^\]]+\]: )(?!https?:)([^)#\s]+)(#[^)\s]+)?", re.MULTILINE)
 """A link within the repository: what stands before its path, the path, and the place in the file."""
 
 
 def target(page: str, link: str) -> str | None:
-    """The file or folder that a page links to, by its path in the repository; None if that is a page, or a picture."""
+    """The file or folder that a page links to, by its path in the repository; None if that is a page."""
     path = (ROOT / page).parent.joinpath(link).resolve()
-    if not path.exists() or path.suffix in {".md", ".png", ".svg"}:
+    if not path.exists() or path.suffix == ".md":
         return None
     return path.relative_to(ROOT).as_posix()
 
@@ -39,8 +35,6 @@ def shown(name: str) -> str:
 
 def on_files(files: Files, *, config: MkDocsConfig) -> Files:
     """Put every file where it lies in the repository, and add what the pages link to."""
-    from mkdocs.structure.files import File, InclusionLevel  # noqa: PLC0415 - only mkdocs needs it
-
     inside = Path(config.docs_dir)
     ours = [file for file in files if inside in Path(file.abs_src_path or "/").parents]
     for file in ours:
@@ -56,6 +50,6 @@ def on_files(files: Files, *, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, *, page: Page, **_: object) -> str:
-    """Links to what is no page lead to the page that shows it."""
+    """Point each link to a source file at the page that shows it."""
     here = page.file.src_uri
     return LINK.sub(lambda link: f"{link[1]}{link[2]}.md" if target(here, link[2]) else link[0], markdown)

@@ -13,7 +13,7 @@ import selectors
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, NoReturn, ParamSpec, TypeVar
 
 from aioelect._core import clock
 from aioelect._core.checks import Duration, seconds
@@ -146,7 +146,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def _thread_done(self, _: object) -> None:
         self._jumping.threads -= 1
 
-    async def shutdown_default_executor(self, *args: Any, **options: Any) -> None:
+    async def shutdown_default_executor(self, *args: float | None, **options: float | None) -> None:
         """Wait for the threads, which takes real time."""
         self._jumping.threads += 1
         try:

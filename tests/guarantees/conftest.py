@@ -1,4 +1,4 @@
-"""The tests behind docs/guarantees.md. Each has a deployment of real servers, and two instances, `a` and `b`."""
+"""The tests behind docs/stores/guarantees.md. Each has real servers, and two instances, `a` and `b`."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, aclosing, asynccontextmanager

@@ -1,4 +1,4 @@
-"""Each cell of docs/guarantees.md links to a test that runs on the stores of its column."""
+"""Each cell of docs/stores/guarantees.md links to a test that runs on the stores of its column."""
 
 import importlib
 import inspect
@@ -9,8 +9,8 @@ from typing import Any
 from guarantees.checks import QUORUMS, REDIS
 
 HERE = Path(__file__).parent
-PAGE = (HERE.parents[1] / "docs" / "guarantees.md").read_text()
-TARGETS = re.findall(r"^\[(\w+)\]: \.\./tests/guarantees/(\w+)\.py#(\w+)$", PAGE, re.MULTILINE)
+PAGE = (HERE.parents[1] / "docs/stores/guarantees.md").read_text()
+TARGETS = re.findall(r"^\[(\w+)\]: \.\./\.\./tests/guarantees/(\w+)\.py#(\w+)$", PAGE, re.MULTILINE)
 LINK = re.compile(r"\[([^][]+)\]\[(\w+)\]")
 
 COLUMNS = {

@@ -10,7 +10,7 @@
 Rules: `request(...)` acts before the server sees the command, `reply(...)` after it was carried out. What to match: a
 command name, or a predicate over `Command`. `nth` counts from 1 among what matches; `times` says how many from there on
 (None: all). `connection` ties a rule to one connection (`rule.hits[0].connection`). Actions: `delay(seconds)`, `hold()`
-until `release()`, `trickle(seconds)` byte by byte, `drop()`, `cut(reset=False)`.
+until `release()`, `drop()`, `cut(reset=False)`.
 
 A rule without a match takes any command. `raw=True` is for other protocols, such as PostgreSQL and HTTP: each chunk of
 bytes, in either direction, is then a `Command` whose only argument is that chunk.
@@ -172,41 +172,34 @@ class _Connection:
                 return
             arrived, value, raw = frame
             command = self._request(value) if direction == "request" else self._answered(value)
-            pause = 0.0 if command is None else await self._apply(direction, command, arrived)
-            if pause is None:
+            if command is not None and not await self._apply(direction, command, arrived):
                 continue
             await self._pass()
             if direction == "request" and command is not None and not self.proxy.raw:
                 self._waiting.append(_Waiting(command, self._answers(command)))
-            raw = self.proxy.rewrite(raw)
-            size = 1 if pause else len(raw)
-            for start in range(0, len(raw), size):
-                writer.write(raw[start : start + size])
-                await writer.drain()
-                await asyncio.sleep(pause)
+            writer.write(self.proxy.rewrite(raw))
+            await writer.drain()
+            await asyncio.sleep(0)
 
     async def _pass(self) -> None:
         while not (self.open.is_set() and self.proxy.open.is_set()):
             await self.open.wait()
             await self.proxy.open.wait()
 
-    async def _apply(self, direction: Direction, command: Command, arrived: float) -> float | None:
-        """Do what the rules say; how long to pause after each byte, or None: don't pass it on."""
-        pause = 0.0
+    async def _apply(self, direction: Direction, command: Command, arrived: float) -> bool:
+        """Do what the rules say, and return whether to pass the frame on."""
         for rule in [rule for rule in self.proxy.rules if rule.takes(direction, command)]:
             match rule.action:
                 case "delay":
                     await asyncio.sleep(arrived + rule.seconds - time.monotonic())
                 case "hold":
                     await rule.wait_released()
-                case "trickle":
-                    pause = rule.seconds
                 case "drop":
-                    return None
+                    return False
                 case "cut":
                     self.close(reset=rule.reset)
                     raise ConnectionAbortedError
-        return pause
+        return True
 
     def _request(self, value: Any) -> Command | None:
         if not (isinstance(value, list) and value and isinstance(value[0], bytes)):

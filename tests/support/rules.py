@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, Self
 
-from support.wait import eventually, eventually_sync
+from support.wait import eventually
 
 Direction = Literal["request", "reply"]
 
@@ -53,7 +53,7 @@ class Rule:
         self._first, self._last = nth, None if times is None else nth + times - 1
         self._matched = 0
         self._released = asyncio.Event()
-        self.action: Literal["delay", "hold", "trickle", "drop", "cut"] = "hold"
+        self.action: Literal["delay", "hold", "drop", "cut"] = "hold"
         self.seconds = 0.0
         self.reset = False
         self.hits: list[Command] = []
@@ -66,11 +66,6 @@ class Rule:
     def hold(self) -> Self:
         """Keep it until `release()`."""
         self.action = "hold"
-        return self._install()
-
-    def trickle(self, seconds: float) -> Self:
-        """Let it through byte by byte, with a pause after each."""
-        self.action, self.seconds = "trickle", seconds
         return self._install()
 
     def drop(self) -> Self:
@@ -95,11 +90,6 @@ class Rule:
     async def reached(self, times: int = 1, timeout: float = 5.0) -> Command:
         """Wait until the rule has acted `times` times; return the command that it acted on last."""
         await eventually(lambda: len(self.hits) >= times, timeout)
-        return self.hits[times - 1]
-
-    def reached_sync(self, times: int = 1, timeout: float = 5.0) -> Command:
-        """Do the same in a test without an event loop (only with `ThreadedProxy`)."""
-        eventually_sync(lambda: len(self.hits) >= times, timeout)
         return self.hits[times - 1]
 
     async def wait_released(self) -> None:

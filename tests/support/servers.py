@@ -200,10 +200,6 @@ class Server:
         for pause in self._stopping():
             time.sleep(pause)
 
-    async def astop(self) -> None:
-        """Do the same and leave the event loop free."""
-        await _drive(self._stopping())
-
     def restart(self, *, keep_data: bool) -> None:
         """Stop and start on the same port, with the data (saved first) or empty."""
         for pause in self._restarting(keep_data):

@@ -1,0 +1,152 @@
+"""Every Python block of the documentation runs, on real servers, and every link leads somewhere.
+
+A block that begins with `# name.py` is a file that the other blocks of its page can import.
+"""
+
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.commands import AIOELECT, Shell
+
+ROOT = Path(__file__).parents[1]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
+
+ENDLESS = re.compile(r"\.run\((work|consume)?\)|\.running\(work\):|async for event")
+FULL = re.compile("postgresql|EtcdStore|KubernetesStore|QuorumStore|min_replicas|celery|apscheduler")
+
+# What to append to a block that only defines something, by a text in that block.
+CALLERS = {
+    "def lead_while(": """
+async def work(term): print("leading")
+asyncio.run(lead_while(lambda: True, Elector(Redis(), "ready"), work))""",
+    "start_server(": """
+async def main():
+    async with aioelect.Elector(Redis(), "server").running(work) as elector:
+        await elector.wait_elected()
+        await elector.leader()
+asyncio.run(main())""",
+    "def first_deploy(": "asyncio.run(first_deploy(Redis()))",
+    "def close_books(": "asyncio.run(close_books())",
+    "QuorumStore(": "asyncio.run(store.commission())",
+    "def count_stock(": "asyncio.run(count_stock())",
+    "KubernetesStore(": "asyncio.run(main())",
+    "def metrics(": "os.environ['PROMETHEUS_MULTIPROC_DIR'] = '.'; metrics()",
+    "listeners=[": "async def work(term): pass\nasyncio.run(elector.run(work))",
+    "web.Application()": "web.run_app(app, host='127.0.0.1', port=0, print=None)",
+    "FastAPI(lifespan": "import uvicorn\nif 'work' in globals(): uvicorn.run(app, port=0, loop='uvloop')",
+    "locked(": "from fastapi.testclient import TestClient; TestClient(app).post('/orders/7/pay').raise_for_status()",
+    "def refund(": """
+with create_engine("postgresql+psycopg://localhost/app").begin() as connection:
+    connection.exec_driver_sql("CREATE TABLE orders (id INT, paid INT);" + aioelect.fencing.fence_table())
+refund(7)""",
+    "def post_worker_init(": """
+import aioelect.blocking
+sys.modules["myapp"] = sys.modules[__name__]
+elector = aioelect.blocking.Elector("redis://localhost", "web")
+post_worker_init(None)
+elector.stop()""",
+}
+
+
+def blocks_of(page: Path) -> list[str]:
+    return re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
+
+
+def all_blocks() -> Iterator[object]:
+    for page in PAGES:
+        for number, block in enumerate(blocks_of(page), 1):
+            marks = [pytest.mark.full] if FULL.search(block) else []
+            yield pytest.param(page, block, marks=marks, id=f"{page.stem}-{number}")
+
+
+def with_caller(block: str) -> str:
+    callers = [code for text, code in CALLERS.items() if text in block]
+    imports = ["import asyncio, os, sys, aioelect; from redis.asyncio import Redis"] if callers else []
+    return "\n".join([block, *imports, *callers])
+
+
+def on_test_servers(code: str, request: pytest.FixtureRequest) -> str:
+    """Start the servers that the code needs, and put their addresses in."""
+    fixture = request.getfixturevalue
+    url = fixture("server").url
+    if "min_replicas" in code:
+        fixture("replica")
+        url = fixture("own_server").url
+    if "KubernetesStore" in code:
+        fixture("monkeypatch").setenv("KUBECONFIG", str(fixture("kubernetes").kubeconfig))
+    code = re.sub("://localhost/app", lambda _: fixture("postgres").removeprefix("postgresql"), code)
+    code = re.sub(r"http://etcd-\d:2379", lambda _: fixture("etcd").urls[0], code)
+    code = re.sub('"redis-[abc]"', lambda _: repr(fixture("make_server")().url), code)
+    code = re.sub(r"\bRedis\(\)", f"Redis.from_url({url!r})", code)
+    code = re.sub(r"wait=[1-9]\d*", "wait=40", code)  # for slow machines
+    return code.replace("Redis(host=", "Redis.from_url(").replace("redis://localhost", url).replace("=9000", "=0")
+
+
+@pytest.mark.parametrize(("page", "block"), list(all_blocks()))
+async def test_block(page: Path, block: str, shell: Shell, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    for other in blocks_of(page):
+        if named := re.match(r"# (\S+\.py)\n", other):
+            (tmp_path / named[1]).write_text(on_test_servers(other, request))
+    code = on_test_servers(with_caller(block), request)
+    (tmp_path / "block.py").write_text(code)
+    runner = ["-m", "pytest"] if "def test_" in block else []
+    program = shell.start(sys.executable, "-u", *runner, "block.py", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+    if ENDLESS.search(block):  # wait for its first print
+        await program.says(re.findall(r'print\([^"\n]*"(.+?)"', code)[0])
+        assert "Traceback" not in program.err, program.err
+    else:
+        assert await program.exited() == 0, program.out + program.err
+
+
+TASKS = """
+from celery import Celery, signals
+from taskiq import InMemoryBroker, TaskiqScheduler
+from taskiq.schedule_sources import LabelScheduleSource
+
+broker = InMemoryBroker()
+scheduler = TaskiqScheduler(broker, [LabelScheduleSource(broker)])
+app = Celery(broker="memory://")
+app.conf.beat_schedule = {"report": {"task": "report", "schedule": 1}}
+
+@broker.task(schedule=[{"interval": 1}])
+@signals.after_task_publish.connect
+def report(**_):
+    print("reporting", flush=True)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("scheduler", ["beat", "taskiq"])
+async def test_other_scheduler(scheduler: str, shell: Shell, tmp_path: Path) -> None:
+    (tmp_path / "tasks.py").write_text(TASKS)
+    (line,) = re.findall(f"aioelect (run {scheduler} .*)", (ROOT / "docs/guides/other-schedulers.md").read_text())
+    path = f"{AIOELECT.parent}:{os.environ['PATH']}"
+    first = shell.aioelect(*shlex.split(line), PATH=path)
+    await first.says("reporting")
+    second = shell.aioelect(*shlex.split(line), PATH=path)
+    first.process.terminate()
+    await second.says("reporting")
+
+
+def prose_of(page: Path) -> str:
+    return re.sub("```.*?```", "", page.read_text(), flags=re.DOTALL)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links(page: Path) -> None:
+    for link in re.findall(r"(?:\]\(|^\[\w+\]: )(?!https?:)([^)\s]+)", prose_of(page), re.MULTILINE):
+        path, _, anchor = link.partition("#")
+        target = page.parent / (path or page.name)
+        assert target.exists(), link
+        if anchor and target.suffix == ".md":
+            headings = re.findall("^#+ (.+)", prose_of(target).lower(), re.MULTILINE)
+            assert anchor in {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}, link
+    for path in re.findall(r"`((?:examples|deploy|tests)/[\w./]*)`", prose_of(page)):
+        assert (ROOT / path).exists(), path
