@@ -68,7 +68,7 @@ class BaseLock:
         """
         return await self._blocks.exit(exc)
 
-    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[None, None, R]]:
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         """Decorate an async function, so that each call holds the lock."""
         checks.function("function", function)
 

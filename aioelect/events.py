@@ -122,7 +122,7 @@ class WorkFailed(Event):
 
 @dataclass(frozen=True, slots=True)
 class WorkOverran(Event):
-    """Work is still running a ttl after it was cancelled. Its lock is left to expire."""
+    """Work is still running a ttl after it was cancelled. Its lock is left to expire, unless it is a job's."""
 
     term: Term
 

@@ -1,6 +1,7 @@
 """Campaigning, leading and stepping down."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -120,6 +121,25 @@ async def test_cancellation_skips_the_finish(elector: Elector, leave_after: floa
         async with asyncio.timeout(2), elector.running(forever):
             await asyncio.sleep(leave_after)
     assert elapsed() == 2
+
+
+@virtual_time
+async def test_child_fails_before_the_first_await(elector: Elector) -> None:
+    if sys.version_info >= (3, 12):
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    protected = []
+
+    async def work(term: Term) -> None:
+        term.start_soon(fail)
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(1)
+            protected.append(term.is_valid)
+
+    with pytest.raises(KeyError):
+        await elector.run(work)
+    assert protected == [True]
 
 
 @virtual_time

@@ -63,11 +63,12 @@ async def test_not_acquired(same_process: bool, wait: float) -> None:
     assert pickle.loads(pickle.dumps(caught.value)).holder == "pod-1"
 
 
+@pytest.mark.parametrize("wait", [0, 1, 5])
 @virtual_time
-async def test_outage_is_not_contention() -> None:
+async def test_outage_is_not_contention(wait: float) -> None:
     faults = Faults(MemoryStore())
     faults.partition()
-    lock = FencedLock(faults, "a", wait=5)
+    lock = FencedLock(faults, "a", wait=wait)
     errors = await asyncio.gather(*(lock.acquire() for _ in range(3)), return_exceptions=True)
     assert [type(error) for error in errors] == [StoreUnavailable] * 3
 

@@ -188,6 +188,24 @@ async def test_nested_losses_stay_apart(faults: Faults, lock: FencedLock) -> Non
 
 
 @virtual_time
+async def test_release_in_the_clean_up_hides_no_loss(faults: Faults, lock: FencedLock) -> None:
+    with pytest.raises(LeaseLost):
+        async with lock as term:
+            faults.partition()
+            try:
+                await forever()
+            finally:
+                await term.release()
+
+
+@virtual_time
+async def test_thread_raises_stop_iteration(lock: FencedLock) -> None:
+    async with lock as term:
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await term.to_thread(lambda: next(iter("")))
+
+
+@virtual_time
 async def test_error_of_a_child(lock: FencedLock) -> None:
     async def child() -> None:
         raise KeyError

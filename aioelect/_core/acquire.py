@@ -51,12 +51,12 @@ class _Acquisition:
     async def run(self, give_up_at: float) -> LockTerm:
         """Ask until the lock is granted, and begin the term."""
         granted, sent_at = await self._wait_for_grant(give_up_at)
+        self._queue.note(Held(self._claim.ttl, self._claim.identity))
         source = self._settings.tokens
         token = granted.token if source is None else await self._fetch_token(source, sent_at)
         if granted.lost and granted.lost.done():  # our token might be higher than that of the next holder
             name = self._claim.name
             raise StoreUnavailable(f"{name!r} was lost while it was being acquired", name=name, reason="late grant")
-        self._queue.note(Held(self._claim.ttl, self._claim.identity))
         return LockTerm(self._settings, self._store, self._queue, self._claim, granted, token, sent_at)
 
     async def undo(self) -> None:
@@ -79,8 +79,8 @@ class _Acquisition:
                 try:
                     answer = await self._ask(sent_at, queue=sent_at < give_up_at)
                 except StoreError as error:
-                    pause = self._retry.failed(error)
                     self._queue.note(error)
+                    pause = self._retry.failed(error)
                     # An idle connection may have died unnoticed, so even `wait=0` gets a second try.
                     if clock.now() >= give_up_at and (self._retry.failures > 1 or error.reason == "timeout"):
                         raise

@@ -36,8 +36,9 @@ class Canceller:
         """Take our requests back. Return True if we have cancelled the task, and nobody else has."""
         if self._next:
             self._next.cancel()
-        for _ in range(self._requests):
-            self.task.uncancel()
+            self._next = None
+            for _ in range(self._requests):
+                self.task.uncancel()
         return self._requests > 0 and self.task.cancelling() <= self._requests_before
 
     def _cancel(self) -> None:

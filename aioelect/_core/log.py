@@ -26,7 +26,7 @@ def log_event(event: events.Event) -> None:
         case events.WorkFailed():
             logger.error("%s: the work raised", name, exc_info=event.error)
         case events.WorkOverran():
-            logger.error("%s: the work is still running a ttl after it was cancelled; its lock will expire", name)
+            logger.error("%s: the work is still running a ttl after it was cancelled", name)
         case events.JobEnded(outcome="succeeded"):
             logger.info("%s: the run due at %s succeeded in %.3f s", name, event.due, event.duration)
         case events.JobEnded():

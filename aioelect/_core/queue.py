@@ -7,7 +7,8 @@ from weakref import WeakValueDictionary
 
 from aioelect._core.settings import Settings
 from aioelect._core.store import Held
-from aioelect.errors import ConfigurationError, NotAcquired, StoreError, StoreUnavailable
+from aioelect._core.tasks import Signal
+from aioelect.errors import ConfigurationError, NotAcquired, StoreError
 
 _TERMS_IN_A_ROW = 4  # passing a lock on within a process saves a round trip, but other processes need their turn
 
@@ -30,19 +31,18 @@ class LocalQueue:
         self._free: list[_Waiter] = []
         self._busy: dict[str, _Waiter] = {}
         self._obstacle: Held | StoreError = Held(0)
+        self._asking = False  # the first task has no answer yet
+        self._answered = Signal()
 
     async def enter(self, wait: float | None) -> str:
         """Wait for a turn, and return the id under which to queue in the store."""
         if wait is None and self._would_wait_for_itself():
             raise ConfigurationError(f"this task already holds {self._name!r}, and would wait forever", name=self._name)
-        self._waiting += 1
-        try:
-            async with asyncio.timeout(wait):
-                await self._turns.acquire()
-        except TimeoutError:
-            raise self.refusal() from None
-        finally:
-            self._waiting -= 1
+        if not await self._wait_for_turn(wait):
+            if self._asking:  # only its answer tells a held name from an outage
+                await self._answered.wait()
+            raise self.refusal()
+        self._asking = True
         waiter = self._free.pop() if self._free else _Waiter(secrets.token_hex(8))
         self._busy[waiter.id] = waiter
         return waiter.id
@@ -53,6 +53,7 @@ class LocalQueue:
         waiter.block = None
         self._free.append(waiter)
         self._turns.release()
+        self._stop_asking()
         waiter.terms += held
         again = self._waiting > 0 and waiter.terms < _TERMS_IN_A_ROW
         if not again:
@@ -66,14 +67,31 @@ class LocalQueue:
     def note(self, obstacle: Held | StoreError) -> None:
         """Remember what stands in the way, for tasks that give up before they could ask."""
         self._obstacle = obstacle
+        self._stop_asking()
 
-    def refusal(self) -> NotAcquired | StoreUnavailable:
+    def refusal(self) -> NotAcquired | StoreError:
         """Return the error for a task that gives up now."""
         name, obstacle = self._name, self._obstacle
         if isinstance(obstacle, StoreError):
-            return StoreUnavailable(str(obstacle), name=name, reason=obstacle.reason)
+            return type(obstacle)(str(obstacle), name=name, reason=obstacle.reason)
         message = f"{name!r} is held by {obstacle.identity or 'somebody else'}: try again later, or pass a longer wait"
         return NotAcquired(message, name=name, holder=obstacle.identity)
+
+    async def _wait_for_turn(self, wait: float | None) -> bool:
+        if not self._turns.locked():
+            return await self._turns.acquire()
+        self._waiting += 1
+        try:
+            async with asyncio.timeout(wait):
+                return await self._turns.acquire()
+        except TimeoutError:
+            return False
+        finally:
+            self._waiting -= 1
+
+    def _stop_asking(self) -> None:
+        self._asking = False
+        self._answered.notify()
 
     def _would_wait_for_itself(self) -> bool:
         holders = self._busy.values()

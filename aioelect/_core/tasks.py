@@ -16,7 +16,8 @@ _running: set[asyncio.Task[object]] = set()  # the event loop holds its tasks on
 
 def spawn(coroutine: Coroutine[object, None, T]) -> asyncio.Task[T]:
     """Run a coroutine in a task that no cancellation of the caller reaches."""
-    task = asyncio.create_task(coroutine)
+    # Not `create_task()`: with an eager task factory, the task would run before our caller has taken note of it.
+    task = asyncio.Task(coroutine)
     _running.add(task)
     task.add_done_callback(_running.discard)
     return task

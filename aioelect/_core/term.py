@@ -305,7 +305,8 @@ class LockTerm(Term):
         if not await self._work.wait(settings.ttl):
             self.overran = True
             settings.emit(events.WorkOverran(self.name, settings.kind, self))
-            self._lose("overrun")
+            if settings.kind != "job":  # a job must never overlap itself, even if its thread can't be stopped
+                self._lose("overrun")
             await self._work.wait()
         if not self.is_valid:  # the event loop was blocked, and the timer hasn't run yet
             self._lose("expired")

@@ -10,6 +10,7 @@ Counted from when the last confirmed request was sent:
 
 import random
 
+RENEW_AT = 1 / 3
 DEADLINE_AT = 0.8
 RELEASE_TIMEOUT = 2.0
 EXPIRY_LAG = 0.002  # a store frees a name about a millisecond after its ttl
@@ -17,7 +18,7 @@ EXPIRY_LAG = 0.002  # a store frees a name about a millisecond after its ttl
 
 def renewal_due(ttl: float, confirmed_at: float) -> float:
     """When to renew. Rounded down a little, so that the renewals of many locks share a round trip."""
-    due = confirmed_at + ttl / 3
+    due = confirmed_at + RENEW_AT * ttl
     return due - due % (ttl / 200)
 
 

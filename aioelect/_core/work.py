@@ -18,19 +18,20 @@ class Work:
     def __init__(self) -> None:
         self.cancelled = False
         self._block: Canceller | None = None
+        self._last_block: Canceller | None = None
         self._tasks: dict[asyncio.Task[object], Canceller] = {}
         self._threads = 0
         self._changed = Signal()
 
     def enter_block(self) -> None:
         """Count the current task as work, until `exit_block()`."""
-        self._block = Canceller(current_task())
+        self._block = self._last_block = Canceller(current_task())
 
     def exit_block(self) -> bool:
-        """End the block, if there is one. Return True if we have cancelled it, and nobody else has."""
-        block, self._block = self._block, None
+        """End the block, if any. Return True if we have cancelled it, and nobody else has. Safe to repeat."""
+        self._block = None
         self._changed.notify()
-        return block is not None and block.close()
+        return self._last_block is not None and self._last_block.close()
 
     def start_task(self, coroutine: Coroutine[object, None, T]) -> asyncio.Task[T]:
         """Run a coroutine as work."""
@@ -43,7 +44,7 @@ class Work:
         """Run a function as work."""
         # Not in the loop's executor: if that is full, this would start late, and our DNS look-ups would wait for it.
         executor = ThreadPoolExecutor(1, "aioelect")
-        future = asyncio.get_running_loop().run_in_executor(executor, contextvars.copy_context().run, function)
+        future = asyncio.get_running_loop().run_in_executor(executor, contextvars.copy_context().run, _call, function)
         executor.shutdown(wait=False)
         self._threads += 1
         future.add_done_callback(self._thread_done)
@@ -79,3 +80,10 @@ class Work:
     def _thread_done(self, _: object) -> None:
         self._threads -= 1
         self._changed.notify()
+
+
+def _call(function: Callable[[], T]) -> T:
+    try:
+        return function()
+    except StopIteration as error:  # on Python 3.11, a future refuses this error and stays pending forever
+        raise RuntimeError("the function raised StopIteration") from error

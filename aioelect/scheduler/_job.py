@@ -2,15 +2,13 @@
 
 import asyncio
 import inspect
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from aioelect._core import checks, clock, timing
-from aioelect._core.cancel import Canceller
+from aioelect._core import checks, clock
 from aioelect._core.term import LockTerm
 from aioelect._term import Term
 from aioelect.errors import AioelectError
@@ -64,11 +62,8 @@ class Job:
         task = term.start_task(partial(call.run, term))
         in_time, _ = await asyncio.wait({task}, timeout=self.timeout)
         if not in_time:
-            # A plain `stop()` gives up the lock if a thread runs on for a ttl, and the job would overlap itself.
-            term.stop(math.inf)
-            Canceller(task).start(timing.grace(term.claim.ttl, lost=False))
-            await asyncio.wait({task})
             term.stop()
+            await asyncio.wait({task})
 
         duration = clock.now() - began
         if not in_time:

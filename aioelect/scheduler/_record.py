@@ -53,7 +53,8 @@ class Attempt:
 class Record:
     """The state of a job."""
 
-    cursor: datetime  # runs up to this time have begun, or were skipped; it never moves back
+    created: datetime
+    cursor: datetime  # runs up to this time have begun, or were skipped
     schedule: str  # this and `next_due` are for readers that don't have the job's code
     next_due: datetime
     requested: datetime | None = None

@@ -15,10 +15,26 @@ _MAX_ERROR_LENGTH = 500
 def adopt(job: Job, record: Record | None, now: datetime) -> Record:
     """Return the record under this instance's schedule. A new schedule counts from now, unless a run is overdue."""
     if record is None:
-        return Record(now, str(job.schedule), job.schedule.after(now))
+        return Record(now, now, str(job.schedule), job.schedule.after(now))
     if record.schedule == str(job.schedule):
         return record
     return _advance(job, record, now if now < record.next_due else record.cursor)
+
+
+def restore(job: Job, stored: Record | None, remembered: Record) -> Record:
+    """Return the stored record, with what we remember if the store has lost it."""
+    if stored is None:
+        return remembered
+    if stored.created <= remembered.created:
+        return stored
+    # An instance that started after the loss has made a new record, which skips the runs of the outage.
+    if not (stored.attempt or stored.last_run):
+        return replace(remembered, requested=stored.requested or remembered.requested)
+    if not job.catch_up:
+        return stored
+    # It has begun later runs, too. Repeating those is better than missing the earlier ones.
+    cursor = remembered.attempt.due - timedelta.resolution if remembered.attempt else remembered.cursor
+    return replace(stored, created=remembered.created, cursor=min(cursor, remembered.cursor))
 
 
 def seconds_until_due(job: Job, record: Record, now: datetime) -> float:

@@ -145,7 +145,10 @@ class Worker:
             stored = None if self._text is None else decode(name, self._text)
             if stored is None:
                 self._on_missing()
-            record = (stored or self._record) if self._record else _rules.adopt(self._job, stored, utc_now())
+            if self._record:
+                record = _rules.restore(self._job, stored, self._record)
+            else:
+                record = _rules.adopt(self._job, stored, utc_now())
             if record == stored or await self._write(record):
                 self._remember(record)
                 return record

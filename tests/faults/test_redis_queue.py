@@ -176,6 +176,18 @@ async def test_slow_waiter_does_not_starve(server: Server, proxy: Proxy, name: s
             task.cancel()
 
 
+async def test_deaf_waiter_starts_to_poll(server: Server, proxy: Proxy, name: str) -> None:
+    server.call("SET", key(name), "owner first", "PX", 600_000)
+    waiter = start_waiting(proxy, name, ttl=2)
+    await asleep(proxy)
+    proxy.black_hole(proxy.connections[-1])
+    await asyncio.sleep(1.1)
+    server.call("SET", key(name, ":fence"), 7)  # the name has changed hands, and no message says so
+    await eventually(lambda: int(server.call("HVALS", key(name, ":waiters"))[0].split()[0]) > 250, TIMEOUT)
+    server.call("DEL", key(name))
+    await gets_in(waiter)
+
+
 async def test_idle_waiter_is_silent(redis: Redis, proxy: Proxy, name: str) -> None:
     async with FencedLock(redis, name, ttl=LONG):
         waiter = start_waiting(proxy, name)

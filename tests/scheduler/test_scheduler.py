@@ -254,7 +254,7 @@ async def test_a_thread_keeps_the_lock(timeout: float | None, outcome: str) -> N
         await eventually(lambda: runs, 30)
         if not timeout:
             scheduler.stop()
-        for _ in range(100 if timeout else 5):  # time doesn't jump by itself while a thread runs
+        for _ in range(100):  # time doesn't jump by itself while a thread runs
             pause(10)
             await asyncio.sleep(0.001)
         assert runs[0].term.stopping and await is_held(store, RECORD)
@@ -429,12 +429,28 @@ async def test_a_damaged_record(damage: str | dict[str, object], caplog: pytest.
     assert caplog.text.count("is damaged") == 1
 
 
+class Forgetful(MemoryStore):
+    def flush(self) -> None:
+        self._records.clear()
+
+
+@pytest.mark.parametrize("back_after", [10, 100])
+@from_midnight
+async def test_a_newcomer_hides_no_runs_of_an_outage(back_after: float) -> None:
+    shop = Shop(store=(store := Forgetful()))
+    async with shop.instance(faults := Faults(store), missed="catch_up").running():
+        await asyncio.sleep(150)
+        faults.partition()
+        store.flush()
+        await asyncio.sleep(200)
+        await shop.run_for(back_after, missed="catch_up")
+        faults.heal()
+        await asyncio.sleep(130 - back_after)
+    assert set(shop.dues) == {100, 200, 300, 400}
+
+
 @from_midnight
 async def test_running_instances_restore_lost_records() -> None:
-    class Forgetful(MemoryStore):
-        def flush(self) -> None:
-            self._records.clear()
-
     store = Forgetful()
     shop = Shop(store=store)
     async with shop.instance().running() as scheduler:

@@ -68,6 +68,11 @@ class Connections:
         opened = self._open.peek()
         return opened is not None and opened.subscription.is_live(channel)
 
+    def expect_message(self, channel: str) -> None:
+        """See `Subscription`."""
+        if opened := self._open.peek():
+            opened.subscription.expect_message(channel)
+
     async def aclose(self) -> None:
         """Close the connections of the running event loop."""
         await self._open.aclose()

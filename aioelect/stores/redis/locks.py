@@ -50,6 +50,8 @@ class Locks:
                 return Granted(token, permit)
             case [0, int(pttl), bytes(description), bytes(counter)]:
                 holder = parse_holder(description, counter, pttl)
+                if (holder.token or 0) > self._highest_token:
+                    self._connections.expect_message(self._layout.channel(keys.lock))
                 self._note_token(holder.token)
                 return Held(pttl / 1000, holder.identity)
         raise unexpected(reply)

@@ -23,6 +23,7 @@ POLL_INTERVAL = 0.25
 _OBSERVER_DELAY = 0.6  # those that wait for no lock poll less often
 _LINGER = 1.0  # an unused channel stays subscribed for this long, since a busy name is soon watched again
 _LONGEST_PAUSE = 30.0
+_SILENCE = 1.0
 _MESSAGE = re.compile(r"([0-9]{1,9})(?: (\w+))?")
 
 _Watcher = tuple[str | None, Hint]
@@ -34,6 +35,8 @@ class Subscription:
     def __init__(self, make_connection: Callable[[], Awaitable[AbstractConnection]]) -> None:
         self._make_connection = make_connection
         self._watchers: dict[str, list[_Watcher]] = {}
+        self._heard_at = 0.0
+        self._subscribed: set[str] = set()
         self._live: set[str] = set()  # the channels that the server has confirmed
         self._changed = Alarm()
         self._suspect = False
@@ -64,6 +67,14 @@ class Subscription:
     def is_live(self, channel: str) -> bool:
         """Return whether the messages of a channel arrive."""
         return channel in self._live
+
+    def expect_message(self, channel: str) -> None:
+        """Note that a name has changed hands. If we have heard nothing, poll until the server confirms it again."""
+        if channel in self._live and channel in self._watchers and clock.now() - self._heard_at > _SILENCE:
+            self._live.discard(channel)
+            self._subscribed.discard(channel)
+            self._changed.ring_within(0)
+            self._start_polling()
 
     def reconnect(self) -> None:
         """Replace the connection. It sends nothing while it waits, so it can't tell by itself that it hangs."""
@@ -103,19 +114,19 @@ class Subscription:
 
     async def _subscribe(self, connection: AbstractConnection) -> None:
         """Keep the server's list of channels up to date, for as long as the connection seems to work."""
-        subscribed: set[str] = set()
+        self._subscribed = set()
         confirm_by = 0.0
         while not self._suspect and connection.is_connected:
-            if subscribed <= self._live:
+            if self._subscribed <= self._live:
                 confirm_by = clock.now() + CONNECT_TIMEOUT
             elif clock.now() >= confirm_by:
                 return
             wanted = set(self._watchers)
+            subscribed, self._subscribed = self._subscribed, wanted
             self._live &= wanted
             for command, channels in ("SUBSCRIBE", wanted - subscribed), ("UNSUBSCRIBE", subscribed - wanted):
                 if channels:
                     await connection.send_command(command, *map(str.encode, channels))
-            subscribed = wanted
             await self._changed.sleep(CONNECT_TIMEOUT)
 
     async def _read(self, connection: AbstractConnection) -> None:
@@ -132,6 +143,7 @@ class Subscription:
                     self._deliver(channel.decode(), message.decode(errors="replace"))
 
     def _deliver(self, channel: str, message: str) -> None:
+        self._heard_at = clock.now()
         match = _MESSAGE.fullmatch(message)
         seconds, chosen = (int(match[1]) / 1000, match[2]) if match else (0.0, None)
         checked = False
