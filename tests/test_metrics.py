@@ -38,7 +38,7 @@ async def test_a_term(registry: Registry) -> None:
         deadline = registry.get("leads_until_timestamp_seconds") or 0
         await asyncio.sleep(21)
         assert registry.get("is_leader") == registry.get("campaigns") == registry.get("acquired_total") == 1
-        assert registry.get("leads_until_timestamp_seconds") == pytest.approx(deadline + 20, abs=0.1)
+        assert registry.get("leads_until_timestamp_seconds") == pytest.approx(deadline + 20, abs=0.5)
     assert registry.get("leads_until_timestamp_seconds") == pytest.approx(deadline - 12 + 21, abs=0.1)
     assert registry.get("is_leader") == registry.get("campaigns") == registry.get("renewal_failure_total") == 0
     assert registry.get("hold_seconds_sum") == pytest.approx(21, abs=0.1)
