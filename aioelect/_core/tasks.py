@@ -1,8 +1,8 @@
-"""Background tasks, and three ways to wait."""
+"""Background tasks, and ways to wait."""
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TypeVar
 
 import anyio
@@ -30,22 +30,35 @@ def current_task() -> asyncio.Task[object]:
     return task
 
 
-async def join(future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None) -> None:
-    """Wait until a future is done. If the caller is cancelled, call `on_cancel`, keep waiting, and raise afterwards."""
+async def wait_fully(wait: Callable[[], Awaitable[object]], on_cancel: Callable[[], object]) -> None:
+    """Await `wait()`. If the caller is cancelled, call `on_cancel`, keep waiting, and raise afterwards."""
     try:
-        await asyncio.wait({future})
+        await wait()
+        return
     except asyncio.CancelledError as first:
         cancelled = first
-    else:
-        return
     on_cancel()
     with anyio.CancelScope(shield=True):  # keeps a cancelled anyio scope from spinning, but doesn't stop task.cancel()
-        while not future.done():
+        while True:
             try:
-                await asyncio.wait({future})
+                await wait()
+                break
             except asyncio.CancelledError as later:
                 cancelled = later  # an anyio scope would swallow its own, and this one would be lost
-    raise cancelled from (None if future.cancelled() else future.exception())
+    raise cancelled
+
+
+async def join(future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None) -> None:
+    """Wait until a future is done, as `wait_fully` does."""
+
+    async def wait() -> None:
+        if not future.done():
+            await asyncio.wait({future})
+
+    try:
+        await wait_fully(wait, on_cancel)
+    except asyncio.CancelledError as cancelled:
+        raise cancelled from (None if future.cancelled() else future.exception())
 
 
 class Signal:

@@ -13,7 +13,7 @@ from aioelect._core.release import release, start_release
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import Claim, Granted, Locking
-from aioelect._core.tasks import Signal, current_task, join, spawn
+from aioelect._core.tasks import Signal, current_task, join, spawn, wait_fully
 from aioelect._core.ticks import Ticks
 from aioelect._core.work import Work
 from aioelect._term import Term
@@ -62,7 +62,7 @@ class LockTerm(Term):
         self._retry = Retry(settings, "renew", persistent=True, reached=True)
         self._work = Work()
         self._changed = Signal()
-        self._ending: asyncio.Future[None] | None = None
+        self._ending: asyncio.Event | None = None  # made when the end begins, and set when it is complete
         self._over = False
         self._renewal: asyncio.Handle | asyncio.Task[None] | None = None
         self._schedule_renewal()
@@ -278,14 +278,14 @@ class LockTerm(Term):
         if timeout == 0:
             self._cancel_work()
         if self._ending is None:
-            self._ending = self._loop.create_future()
+            self._ending = asyncio.Event()
             self._start_end(timeout)
         self._changed.notify()
 
     async def wait_ended(self) -> None:
         """After `stop()`, wait for the release. A cancellation cancels the work, and is raised afterwards."""
         assert self._ending is not None
-        await join(self._ending, on_cancel=self.stop)
+        await wait_fully(self._ending.wait, on_cancel=self.stop)
 
     def _start_end(self, timeout: float) -> None:
         start_release(self._settings.store, self._end(timeout)).add_done_callback(self._on_end_done)
@@ -295,7 +295,7 @@ class LockTerm(Term):
         if task.cancelled() and not self._over:  # a shutdown handler has cancelled all tasks, but the order still holds
             self._start_end(0)
         else:
-            self._ending.set_result(None)
+            self._ending.set()
 
     async def _end(self, timeout: float) -> None:
         """Finish, cancel, wait, release. Renewal goes on until the work has ended."""

@@ -1,8 +1,8 @@
 """Connections belong to one event loop, but a store may be used in many."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -11,12 +11,20 @@ from aioelect._core.tasks import spawn
 T = TypeVar("T")
 
 
-@dataclass
+@dataclass(eq=False)
 class _Open(Generic[T]):
     resource: T
     lifetime: AsyncGenerator[None, None]
     users: int = 0
     used: bool = True  # since the last look
+
+    def __enter__(self) -> T:
+        self.users += 1
+        return self.resource
+
+    def __exit__(self, *_: object) -> None:
+        self.users -= 1
+        self.used = True
 
 
 class PerLoop(Generic[T]):
@@ -33,9 +41,9 @@ class PerLoop(Generic[T]):
         self._close = close
         self._idle = idle
         self._open: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
+        self._retired: dict[_Open[T], asyncio.AbstractEventLoop] = {}
 
-    @contextmanager
-    def use(self) -> Iterator[T]:
+    def use(self) -> _Open[T]:
         """Give the resource of the running loop. It doesn't count as idle during the `with` block."""
         loop = asyncio.get_running_loop()
         if loop not in self._open:
@@ -43,23 +51,27 @@ class PerLoop(Generic[T]):
             # Run it up to its `yield`. From then on the loop knows it, and closes it after the last task has ended.
             with suppress(StopIteration):
                 self._open[loop].lifetime.asend(None).send(None)
-        entry = self._open[loop]
-        entry.users += 1
-        try:
-            yield entry.resource
-        finally:
-            entry.users -= 1
-            entry.used = True
+        return self._open[loop]
 
     def peek(self) -> T | None:
         """Return the resource of the running loop, if it is open."""
         entry = self._open.get(asyncio.get_running_loop())
         return entry.resource if entry else None
 
+    def retire(self, resource: T) -> None:
+        """Give later users a new resource. This one stays open until it is idle."""
+        if self.peek() is resource:
+            loop = asyncio.get_running_loop()
+            self._retired[self._open.pop(loop)] = loop
+
     async def aclose(self) -> None:
-        """Close the resource of the running loop. The next use makes a new one."""
-        if entry := self._open.get(asyncio.get_running_loop()):
+        """Close the resources of the running loop. The next use makes a new one."""
+        loop = asyncio.get_running_loop()
+        if entry := self._open.get(loop):
             await entry.lifetime.aclose()
+        for entry in list(self._retired):
+            if self._retired.get(entry) is loop:
+                await entry.lifetime.aclose()
 
     async def _lifetime(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
         """A generator, not a task: `asyncio.run()` cancels all tasks at once, and some still have locks to release."""
@@ -68,7 +80,8 @@ class PerLoop(Generic[T]):
         try:
             yield
         finally:
-            del self._open[loop]
+            if not self._retired.pop(entry, None):
+                del self._open[loop]
             if reaper is not asyncio.current_task():
                 reaper.cancel()
             await self._close(entry.resource)

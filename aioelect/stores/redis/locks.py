@@ -154,4 +154,4 @@ class AnyPermit:
 
 def milliseconds(seconds: float) -> int:
     """Round up, so that a key never expires before we expect it to."""
-    return math.ceil(round(seconds * 1000, 6))
+    return math.ceil(seconds * 1000)

@@ -23,6 +23,14 @@ class _Request:
     replies: list[object] = field(default_factory=list)
 
 
+@dataclass(slots=True)
+class _Batch:
+    """Requests that were made in one turn of the event loop, with the same timeout. They share a timer."""
+
+    requests: set[_Request]
+    timer: asyncio.TimerHandle | None = None
+
+
 class Pipeline:
     """Matches replies to requests by their order.
 
@@ -36,7 +44,8 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
-        self._timers: dict[_Request, asyncio.TimerHandle] = {}
+        self._pending: dict[_Request, _Batch] = {}
+        self._new_batches: dict[float, _Batch] = {}
         self._has_unsent = asyncio.Event()
         self._timed_out = False
         self._retired = False
@@ -52,8 +61,12 @@ class Pipeline:
         """Return the future of the replies. An error reply is a `Failure` among them."""
         packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
         request = _Request(packed, self._loop.create_future())
-        # By way of call_soon(), so that a reply that came while the loop was blocked is read first.
-        self._timers[request] = self._loop.call_later(timeout, self._loop.call_soon, self._on_timeout, request)
+        timeout = round(timeout, 3)
+        if timeout not in self._new_batches:
+            self._new_batches[timeout] = _Batch(set())
+            self._loop.call_soon(self._start_timer, timeout)  # not yet: nothing is sent until this turn is over
+        batch = self._pending[request] = self._new_batches[timeout]
+        batch.requests.add(request)
         self._unsent.append(request)
         self._has_unsent.set()
         return request.future
@@ -61,7 +74,7 @@ class Pipeline:
     def retire(self) -> None:
         """Close after the last pending request."""
         self._retired = True
-        if not self._timers:
+        if not self._pending:
             self.close()
 
     def close(self, failure: Failure = CLOSED) -> None:
@@ -69,7 +82,7 @@ class Pipeline:
         self._retired, self.connecting = True, False
         if not self.task.cancelling():
             self.task.cancel()
-        for request in list(self._timers):
+        for request in list(self._pending):
             self._finish(request, failure)
 
     async def _run(self) -> None:
@@ -91,7 +104,7 @@ class Pipeline:
             self._has_unsent.clear()
             if not self._connection.is_connected:  # redis-py would reconnect, and mix up the replies
                 return
-            requests = [request for request in self._unsent if request in self._timers]
+            requests = [request for request in self._unsent if request in self._pending]
             self._unsent.clear()
             self._sent += requests
             if data := b"".join([command for request in requests for command in request.commands]):
@@ -113,16 +126,23 @@ class Pipeline:
                 if self._retired:
                     self.retire()
 
-    def _on_timeout(self, request: _Request) -> None:
-        if request in self._timers:
+    def _start_timer(self, timeout: float) -> None:
+        batch = self._new_batches.pop(timeout)
+        # By way of call_soon(), so that a reply that came while the loop was blocked is read first.
+        batch.timer = self._loop.call_later(timeout, self._loop.call_soon, self._on_timeout, batch)
+
+    def _on_timeout(self, batch: _Batch) -> None:
+        for request in list(batch.requests):
             self._timed_out = True
             self._finish(request, Failure("timeout"))
             if self._retired or not self.connecting:
                 self.retire()
 
     def _finish(self, request: _Request, failure: Failure | None = None) -> None:
-        if timer := self._timers.pop(request, None):
-            timer.cancel()
+        if batch := self._pending.pop(request, None):
+            batch.requests.remove(request)
+            if batch.timer and not batch.requests:
+                batch.timer.cancel()
         if request.future.done():
             return
         if failure:

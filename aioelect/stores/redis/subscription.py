@@ -37,7 +37,7 @@ class Subscription:
         self._watchers: dict[str, list[_Watcher]] = {}
         self._heard_at = 0.0
         self._subscribed: set[str] = set()
-        self._live: set[str] = set()  # the channels that the server has confirmed
+        self._live: dict[str, str] = {}  # the channels that the server has confirmed, with their last message
         self._changed = Alarm()
         self._suspect = False
         self._failures = 0
@@ -50,7 +50,7 @@ class Subscription:
         watchers = self._watchers.setdefault(channel, [])
         watchers.append((waiter, hint))
         if channel in self._live:
-            hint(0)
+            _deliver(self._live[channel], [(waiter, hint)])  # it may have come since the caller's request
         else:
             self._changed.ring_within(0)
             self._start_polling()
@@ -71,7 +71,7 @@ class Subscription:
     def expect_message(self, channel: str) -> None:
         """Note that a name has changed hands. If we have heard nothing, poll until the server confirms it again."""
         if channel in self._live and channel in self._watchers and clock.now() - self._heard_at > _SILENCE:
-            self._live.discard(channel)
+            del self._live[channel]
             self._subscribed.discard(channel)
             self._changed.ring_within(0)
             self._start_polling()
@@ -117,13 +117,13 @@ class Subscription:
         self._subscribed = set()
         confirm_by = 0.0
         while not self._suspect and connection.is_connected:
-            if self._subscribed <= self._live:
+            if self._subscribed <= self._live.keys():
                 confirm_by = clock.now() + CONNECT_TIMEOUT
             elif clock.now() >= confirm_by:
                 return
             wanted = set(self._watchers)
             subscribed, self._subscribed = self._subscribed, wanted
-            self._live &= wanted
+            self._live = {channel: last for channel, last in self._live.items() if channel in wanted}
             for command, channels in ("SUBSCRIBE", wanted - subscribed), ("UNSUBSCRIBE", subscribed - wanted):
                 if channels:
                     await connection.send_command(command, *map(str.encode, channels))
@@ -134,25 +134,17 @@ class Subscription:
             match await connection.read_response():
                 case [b"subscribe", bytes(channel), _]:
                     self._failures = 0
-                    self._live.add(channel.decode())
-                    self._deliver(channel.decode(), "0")
+                    self._receive(channel.decode(), "0")
                 case [b"unsubscribe", bytes(channel), _]:
-                    self._live.discard(channel.decode())
+                    self._live.pop(channel.decode(), None)
                     self._changed.ring_within(0)  # it may be watched again by now
                 case [b"message", bytes(channel), bytes(message)]:
-                    self._deliver(channel.decode(), message.decode(errors="replace"))
+                    self._receive(channel.decode(), message.decode(errors="replace"))
 
-    def _deliver(self, channel: str, message: str) -> None:
+    def _receive(self, channel: str, message: str) -> None:
         self._heard_at = clock.now()
-        match = _MESSAGE.fullmatch(message)
-        seconds, chosen = (int(match[1]) / 1000, match[2]) if match else (0.0, None)
-        checked = False
-        for waiter, hint in self._watchers.get(channel, ()):
-            if waiter in (None, chosen):
-                hint(0)
-            elif not (chosen and checked):  # one waiter is enough to see whether the chosen one has come
-                hint(seconds)
-                checked = True
+        self._live[channel] = message
+        _deliver(message, self._watchers.get(channel, []))
 
     def _start_polling(self) -> None:
         if self._poller is None and self._watchers:
@@ -164,3 +156,15 @@ class Subscription:
             for waiter, hint in self._watchers[channel]:
                 hint(0 if waiter else _OBSERVER_DELAY)
             self._start_polling()
+
+
+def _deliver(message: str, watchers: list[_Watcher]) -> None:
+    match = _MESSAGE.fullmatch(message)
+    seconds, chosen = (int(match[1]) / 1000, match[2]) if match else (0.0, None)
+    checked = False
+    for waiter, hint in watchers:
+        if waiter in (None, chosen):
+            hint(0)
+        elif not (chosen and checked):  # one waiter is enough to see whether the chosen one has come
+            hint(seconds)
+            checked = True
