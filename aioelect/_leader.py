@@ -111,12 +111,11 @@ async def obey_step_down(settings: Settings, term: LockTerm) -> None:
 
 async def _resign_on_request(settings: Settings, store: RecordStore, term: LockTerm) -> None:
     name, alarm, retry = _step_down_record(settings), Alarm(), Retry(settings, "record", persistent=True, reached=True)
+    timeout = timing.request_timeout(settings.ttl)
     with store.watch_record(name, alarm.ring_within):
         while not term.stopping:
             try:
-                if await store.read_record(name, timeout=timing.request_timeout(settings.ttl)) == str(
-                    term.granted.token
-                ):
+                if await store.read_record(name, timeout=timeout) == str(term.granted.token):
                     term.resign()
                 retry.succeeded()
             except StoreError as error:

@@ -149,7 +149,7 @@ class FencedLock(BaseLock):
 
 
 class Lease(FencedLock):
-    """A lock that you try once, and do without if somebody else has it.
+    """A lock that you try once, without waiting if somebody else has it.
 
     The arguments are those of `FencedLock`, with `wait=0`. The idea is from Gray and Cheriton, "Leases" (1989).
 

@@ -120,7 +120,7 @@ class Partitions:
 
     @asynccontextmanager
     async def running(self, consume: Consumer) -> AsyncIterator[Self]:
-        """Do as `run()` in the background, during an `async with` block. It ends as `Elector.running()` does."""
+        """Like `run()`, but in the background, during an `async with` block. It ends as `Elector.running()` does."""
         membership = _Membership(self._settings, self._store, self._count, consume)
         self._runner.start(membership.run, membership.stop)
         self._membership = membership

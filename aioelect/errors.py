@@ -33,7 +33,7 @@ class AioelectError(Exception):
 
 
 class ConfigurationError(AioelectError, ValueError):
-    """An argument is wrong, or a call is in the wrong place. `reason` names the argument."""
+    """An argument is wrong, or a call is in the wrong place. For a wrong argument, `reason` names it."""
 
 
 class NotAcquired(AioelectError):

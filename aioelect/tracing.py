@@ -1,4 +1,4 @@
-"""OpenTelemetry spans. Needs `pip install "aioelect[otel]"`."""
+"""OpenTelemetry spans. Needs the extra `otel`."""
 
 import time
 from contextlib import suppress
@@ -11,7 +11,7 @@ from aioelect.errors import ConfigurationError
 try:
     from opentelemetry import trace
 except ImportError as error:
-    raise ImportError("aioelect.tracing needs OpenTelemetry: pip install 'aioelect[otel]'") from error
+    raise ImportError("aioelect.tracing needs OpenTelemetry: install aioelect with the extra [otel]") from error
 
 __all__ = ["Tracing"]
 

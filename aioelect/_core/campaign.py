@@ -79,7 +79,7 @@ class Campaign:
 
     @contextmanager
     def reported(self) -> Iterator[None]:
-        """Tell the listeners that this instance campaigns."""
+        """Report to the listeners that this instance campaigns."""
         settings = self._settings
         settings.emit(CampaignChanged(settings.name, settings.kind, active=True, ttl=settings.ttl))
         try:

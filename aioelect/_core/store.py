@@ -1,4 +1,4 @@
-"""What a store does. `aioelect.stores` exports these names, and `stores/memory.py` is the shortest example."""
+"""What a store does. `aioelect.stores` exports these names, and `stores/memory.py` is the simplest example."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -200,7 +200,7 @@ class LockTerm(Term):
         self.start_task(lambda: function(*args))
 
     def start_task(self, function: Callable[[], Awaitable[R]]) -> asyncio.Task[R | None]:
-        """Do as `start_soon()`, and return the task. Its result is None if the function raised, or never began."""
+        """Like `start_soon()`, but return the task. Its result is None if the function raised, or never began."""
 
         async def run() -> R | None:
             try:
@@ -274,7 +274,7 @@ class LockTerm(Term):
         return not self.loss
 
     def stop(self, timeout: float = 0.0) -> None:
-        """Begin the end. The work may finish within `timeout` seconds; a later `stop()` cuts that short."""
+        """Start ending the term. The work may finish within `timeout` seconds; a later `stop()` cuts that short."""
         if timeout == 0:
             self._cancel_work()
         if self._ending is None:

@@ -9,7 +9,7 @@ from aioelect._core import checks, clock
 
 
 class Ticks(AsyncIterator[None]):
-    """Steps at a fixed rate. It is no generator, so cancelling the wait for a step doesn't end the loop."""
+    """Steps at a fixed rate. It is not a generator, so cancelling the wait for a step doesn't end the loop."""
 
     def __init__(
         self,

@@ -23,7 +23,7 @@ def renewal_due(ttl: float, confirmed_at: float) -> float:
 
 
 def renewal_timeout(ttl: float) -> float:
-    """Short enough for three tries and their pauses before the deadline."""
+    """The timeout of one renewal: short enough for three tries and their pauses before the deadline."""
     return min(0.14 * ttl, 5.0)
 
 

@@ -189,6 +189,9 @@ class FencedLock(BaseLock):
 class Semaphore(BaseLock):
     """`aioelect.Semaphore` for threads, with a `store` as for `blocking.FencedLock`. A thread holds one permit at most.
 
+    Raises:
+        ConfigurationError: an argument is refused.
+
     Examples:
         >>> from aioelect import blocking
         >>> def ask() -> None:

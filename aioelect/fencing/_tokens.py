@@ -3,6 +3,7 @@
 from typing import Protocol
 
 from aioelect._core import checks
+from aioelect._core.permits import permit_name
 from aioelect._term import Term
 from aioelect.errors import StaleToken
 
@@ -46,7 +47,7 @@ def token_of(term: Term | int) -> int:
 def resource_of(term: Term | int, resource: str | None) -> str:
     """Return the resource. By default each permit of a semaphore has its own, since it has its own tokens."""
     if resource is None and not isinstance(term, int):
-        return f"{term.name}#{term.permit}" if term.permit else term.name
+        return permit_name(term.name, term.permit) if term.permit else term.name
     if not isinstance(resource, str) or not resource or "\0" in resource:
         raise checks.refuse("resource", resource, "the name of what you write to")
     return resource

@@ -133,11 +133,17 @@ class PostgresGuard(Generic[T]):
             pass
 
     async def prune(self, older_than: Duration = timedelta(days=7)) -> int:
-        """Delete the fence table's rows that were last used longer ago than this (at least a day). Return how many.
+        """Delete the fence table's rows that have not been used lately, and return how many.
 
         A holder that wakes up even later is still refused, because its term has expired. That doesn't hold for a bare
         token, or on a paused virtual machine whose clock stood still, so choose a time longer than any such delay. It
         commits as `update()` does.
+
+        Args:
+            older_than: seconds or timedelta since a row's last use; at least a day.
+
+        Raises:
+            ConfigurationError: `older_than` is refused.
         """
         async with self._connect() as link:
             return len(await link.fetch(*_sql.prune_fence(link.dialect(), self._table, older_than)))

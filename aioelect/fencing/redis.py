@@ -1,4 +1,4 @@
-"""A guard for what is written to Redis: the token is compared and the write is done in one script."""
+"""Fencing in Redis: the token is compared and the write is done in one script."""
 
 import functools
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ class RedisGuard:
 
     Args:
         redis: a client of the server that you write to, a `redis.asyncio.Redis` or `RedisCluster`.
-        prefix: of the keys that hold the tokens.
+        prefix: what the keys that hold the tokens begin with.
         retention: how long tokens outlive their data, seconds or timedelta; longer than any process may freeze.
 
     Raises:
@@ -51,7 +51,7 @@ class RedisGuard:
 
         Args:
             term: the term, or a token that you have received.
-            key: what is written to.
+            key: the key to set.
             value: the value.
             ttl: the lifetime of the value, seconds or timedelta; default: forever.
 
@@ -87,7 +87,7 @@ class RedisGuard:
         newest, *results = await self._redis.eval(guarded, 1 + len(keys), *arguments)  # type: ignore[misc,unused-ignore]
         refuse_stale(resource, token, int(newest))
         result: object = results[0] if results else None
-        if isinstance(result, Exception):  # redis-py raises an error reply, but returns one that lies in a list
+        if isinstance(result, Exception):  # redis-py raises an error reply, but returns one that is inside a list
             raise result
         return result
 

@@ -1,4 +1,4 @@
-"""A guard for what is written to SQLite, through the standard library's `sqlite3`."""
+"""Fencing in SQLite, through the standard library's `sqlite3`."""
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,7 +16,7 @@ class SqliteGuard:
     """Refuses late writes to a SQLite file that several processes share, from a holder that has lost its lock.
 
     `update` writes one row that has a column for the token. `transaction` protects everything that you write inside it,
-    by a table of its own. Both block the event loop while they wait for the file's lock, at most for the connection's
+    using a fence table. Both block the event loop while they wait for the file's lock, at most for the connection's
     timeout. Prefer `update`: a process that freezes inside a transaction keeps the file locked.
 
     Args:
@@ -57,7 +57,7 @@ class SqliteGuard:
             column: the column for the token, an INTEGER.
 
         Returns:
-            How many rows were written; 0: there is no such row.
+            The number of rows written, which is 0 if there is no such row.
 
         Raises:
             StaleToken: the row has a newer token.

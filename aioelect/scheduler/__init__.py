@@ -1,4 +1,4 @@
-"""Jobs that run on a schedule, once across all instances."""
+"""Jobs that run on a schedule, each run on one instance."""
 
 from aioelect.scheduler._job import Run
 from aioelect.scheduler._record import LastRun

@@ -14,7 +14,7 @@ T = TypeVar("T", "Record", "Attempt", "LastRun")
 
 @dataclass(frozen=True, slots=True)
 class LastRun:
-    """How a job's latest run has ended. Times are in UTC.
+    """How a job's latest finished run went. Times are in UTC.
 
     Attributes:
         due: when the run was due.

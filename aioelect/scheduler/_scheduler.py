@@ -1,4 +1,4 @@
-"""`Scheduler`: what users hold."""
+"""`Scheduler`: adding jobs, running them, and reading their status."""
 
 import asyncio
 import inspect

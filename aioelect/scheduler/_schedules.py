@@ -84,13 +84,13 @@ class Daily:
 
 
 class Cron:
-    """A cron expression, as Debian's cron reads it. Needs `pip install "aioelect[cron]"`, which brings cronsim.
+    """A cron expression, as Debian's cron reads it. Needs the extra `cron`, which brings cronsim.
 
     When the clocks go forward, a skipped 02:30 comes at 03:00. When they go back, the first 02:30 counts. But if the
     minute or hour begins with `*`, or there are six fields, skipped times are left out and repeated ones are repeated.
 
     Args:
-        expression: minute, hour, day of month, month and day of week. Of six fields, the first is the second.
+        expression: minute, hour, day of month, month and day of week. An optional field in front gives the seconds.
         tz: the time zone.
 
     Raises:
@@ -114,7 +114,7 @@ class Cron:
         try:
             from cronsim import CronSim, CronSimError  # noqa: PLC0415 - optional
         except ImportError as error:
-            message = "Cron needs cronsim: pip install 'aioelect[cron]'"
+            message = "Cron needs cronsim: install aioelect with the extra [cron]"
             raise ConfigurationError(message, reason="missing extra") from error
         try:
             times = CronSim(self._expression, instant.astimezone(self.tz))

@@ -43,6 +43,9 @@ class Faults:
         store: a `MemoryStore`, a `redis.asyncio` client, or another store that keeps records.
         prefix: as for `FencedLock`.
 
+    Raises:
+        ConfigurationError: an argument is refused.
+
     Examples:
         >>> faults = Faults(redis)
         >>> term = await FencedLock(faults, "stock").acquire()
@@ -68,14 +71,14 @@ class Faults:
         self._back = self._there if back is None else checks.seconds("back", back)
 
     def fail_next(self, count: int = 1, *, request: Request | None = None, error: Exception | None = None) -> None:
-        """Let the next requests fail at once, without being carried out.
+        """Make the next requests fail at once, without being carried out.
 
         Args:
             count: how many.
             request: only "acquire", "renew", "release", "holder" or "record". Default: any.
             error: what they raise. Default: `StoreUnavailable`.
         """
-        self._add(_Fault(request, count, error or StoreUnavailable("a fault of this test", reason="connection")))
+        self._add(_Fault(request, count, error or StoreUnavailable("a simulated failure", reason="connection")))
 
     def drop_replies(self, count: int | None = None, *, request: Request | None = None) -> None:
         """Carry out the next `count` requests (default: all), but lose their replies. `request`: see `fail_next()`."""

@@ -30,7 +30,7 @@ TURN = 10e-6
 
 
 class Deadlock(BaseException):
-    """A test in virtual time would wait for ever: nothing is ready, and no timer runs.
+    """A test in virtual time would wait forever: no task is ready, and no timer is set.
 
     Raised at once, out of the event loop. Not an Exception, so that nothing under test handles it.
     """
@@ -38,8 +38,7 @@ class Deadlock(BaseException):
 
 def _no_io() -> RuntimeError:
     return RuntimeError(
-        "there are no sockets, pipes and processes in virtual time: replace what needs them (a database, a client) by "
-        "a stand-in for this test, or run the test in real time"
+        "sockets, pipes and processes don't work in virtual time: use a fake, such as MemoryStore, or test in real time"
     )
 
 
@@ -63,7 +62,7 @@ class _JumpingSelector(selectors.DefaultSelector):
                 return super().select(timeout)
         ready = super().select(0)
         if timeout is None and not ready:
-            raise Deadlock("every task waits for something that nothing will bring about, and no timer runs")
+            raise Deadlock("all tasks are waiting, and no timer is set")
         self.loop.pause(TURN if ready else max(timeout or 0.0, TURN))
         return ready
 
@@ -178,14 +177,14 @@ def virtual_time(test: Callable[P, Coroutine[object, object, R]]) -> Callable[P,
 
 
 def pause(duration: Duration) -> None:
-    """Let this whole process stand still: garbage collection, SIGSTOP, a call that blocks the event loop.
+    """Freeze for `duration` (seconds or timedelta), as after SIGSTOP or in a call that blocks the event loop.
 
-    Nothing runs meanwhile, and time passes for all clocks. In a real event loop it really blocks.
+    No task runs meanwhile, and time passes for all clocks. In a real event loop it really blocks.
 
     Examples:
         >>> pause(0.001)
     """
-    length = seconds("duration", duration, least=0.0)
+    length = seconds("duration", duration)
     loop = _running_loop()
     if isinstance(loop, VirtualLoop):
         loop.pause(length)
@@ -194,7 +193,7 @@ def pause(duration: Duration) -> None:
 
 
 def suspend(duration: Duration) -> None:
-    """Let the machine sleep: event-loop timers stand still meanwhile, deadlines and ttls don't. In virtual time only.
+    """Suspend the machine for `duration` (seconds or timedelta): timers stand still, but deadlines and ttls don't.
 
     Raises:
         ConfigurationError: the running event loop is a real one.
@@ -205,10 +204,10 @@ def suspend(duration: Duration) -> None:
         ...     suspend(8 * 3600)
         >>> a_night()
     """
-    virtual_loop().suspend(seconds("duration", duration, least=0.0))
+    _virtual_loop().suspend(seconds("duration", duration))
 
 
-def virtual_loop() -> VirtualLoop:
+def _virtual_loop() -> VirtualLoop:
     """Return the running loop, or raise ConfigurationError if it is not a virtual one."""
     loop = _running_loop()
     if isinstance(loop, VirtualLoop):

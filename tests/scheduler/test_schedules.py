@@ -59,5 +59,5 @@ def test_bad_arguments(make: Callable[[], object], message: str) -> None:
 
 def test_cron_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cronsim", None)
-    with pytest.raises(ConfigurationError, match=r"aioelect\[cron\]"):
+    with pytest.raises(ConfigurationError, match=r"extra \[cron\]"):
         Cron("* * * * *")

@@ -7,7 +7,8 @@ import aiohttp
 
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
-_PASSING_CODES = 1, 2, 4, 8, 10, 13, 14  # gRPC: cancelled, unknown, deadline, exhausted, aborted, internal, unavailable
+# gRPC: cancelled, unknown, deadline, exhausted, aborted, internal, unavailable
+_TEMPORARY_CODES = 1, 2, 4, 8, 10, 13, 14
 
 # A code has several meanings, so a part of the message decides first.
 _KNOWN = {
@@ -28,7 +29,7 @@ def from_reply(code: object, text: str) -> StoreError:
     for part, (kind, reason, advice) in _KNOWN.items():
         if part in text:
             return kind(f"etcd refused ({text}): {advice}", reason=reason)
-    if code in _PASSING_CODES:
+    if code in _TEMPORARY_CODES:
         return StoreUnavailable(f"etcd is unavailable ({text})", reason="timeout" if "timed out" in text else "other")
     return StoreRejected(f"etcd refused ({text})")
 

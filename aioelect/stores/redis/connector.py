@@ -13,7 +13,7 @@ Address = tuple[str, int]
 
 CONNECT_TIMEOUT = 10.0
 
-# How the options begin that tie a connection to its pool, or that we leave at their defaults.
+# Prefixes of the options that tie a connection to its pool, or that we leave at their defaults.
 _NOT_COPIED = (
     "connection_",
     "event_dispatcher",

@@ -12,7 +12,7 @@ from redis.asyncio.sentinel import MasterNotFoundError
 
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
-# These may pass by themselves.
+# These are often temporary.
 _UNAVAILABLE = {
     "connection": "no connection to Redis: check that it runs, and the client's address",
     "timeout": "Redis didn't answer in time",
@@ -37,12 +37,12 @@ _REJECTED = {
     "noperm": "the Redis user lacks a permission: grant what the ACL line in the docs lists",
     "denied": "Redis refuses clients from other machines: give it a password, or change protected-mode",
     "no database": "Redis has no such database: correct the client's db",
-    "no aof": "Redis keeps no append-only file: set appendonly yes, or do without fsync",
+    "no aof": "Redis keeps no append-only file: set appendonly yes, or pass fsync=False",
     "wrongtype": "another program has written a key of this name: delete it, or choose another name or prefix",
     "overflow": "the token counter has reached 2^53, beyond which Redis can't count exactly: choose another name",
     "moved": "the server is part of a cluster: use a RedisCluster client",
     "ask": "the server is part of a cluster: use a RedisCluster client",
-    "no lua": "the server runs no Lua scripts: let EVAL and EVALSHA pass; for fakeredis, install fakeredis[lua]",
+    "no lua": "the server runs no Lua scripts: allow EVAL and EVALSHA; for fakeredis, install fakeredis[lua]",
     "noscript": "Redis doesn't keep scripts",
     "unknown command": "the server, or a proxy in front of it, lacks a command: use a newer one",
     "other": "Redis refused the request",
@@ -135,4 +135,4 @@ def failed(reply: object, *reasons: str) -> bool:
 
 def unexpected(reply: object) -> StoreError:
     """Return the exception for a reply that is an error, or has the wrong shape."""
-    return (reply if isinstance(reply, Failure) else Failure("connection", "its reply makes no sense")).error()
+    return (reply if isinstance(reply, Failure) else Failure("connection", "unexpected reply")).error()

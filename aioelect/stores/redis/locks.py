@@ -14,7 +14,7 @@ from aioelect.stores.redis.replicas import Replicas
 from aioelect.stores.redis.script_registry import ACQUIRE, HOLDER, RELEASE, RENEW, ScriptRegistry
 from aioelect.stores.redis.subscription import POLL_INTERVAL
 
-_FENCE_MS = 60_000  # a token counter outlives its lock by this much; after that, the server's clock keeps tokens rising
+FENCE_MS = 60_000  # a token counter outlives its lock by this much; after that, the server's clock keeps tokens rising
 _SHORTEST_RESERVATION, _LONGEST_RESERVATION = 0.1, 2.0
 
 
@@ -38,7 +38,7 @@ class Locks:
     async def acquire(self, claim: Claim, permits: int, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""
         keys, ttl, sent_at = self._keys(claim.name, permits), milliseconds(claim.ttl), clock.now()
-        args = ttl, ttl + _FENCE_MS, self._highest_token, int(queue), int(claim.metadata is not None)
+        args = ttl, ttl + FENCE_MS, self._highest_token, int(queue), int(claim.metadata is not None)
         reply = await self._scripts.run(ACQUIRE, keys, self._queue_args(claim, keys, permits) + args, timeout=timeout)
         self._round_trip = elapsed = clock.now() - sent_at
         match reply:
@@ -59,12 +59,12 @@ class Locks:
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         """See `Store`."""
         keys, ttl, deadline = self._layout.keys(claim.name), milliseconds(claim.ttl), clock.now() + timeout
-        args = lock_value(claim), ttl, ttl + _FENCE_MS
+        args = lock_value(claim), ttl, ttl + FENCE_MS
         reply = await self._scripts.run(RENEW, (keys.lock, keys.fence), args, timeout=timeout)
         if failed(reply, "tryagain"):
             reply = await self._scripts.run(RENEW, (keys.lock,), args, timeout=deadline - clock.now())
             if reply == 1:
-                extend = "PEXPIRE", keys.fence, ttl + _FENCE_MS
+                extend = "PEXPIRE", keys.fence, ttl + FENCE_MS
                 await self._connections.execute(keys.fence, extend, timeout=deadline - clock.now())
         return not failed(reply, "wrongtype") and checked(reply) == 1
 

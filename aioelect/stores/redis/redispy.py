@@ -10,13 +10,12 @@ from aioelect._core import clock
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, failed, unexpected
-from aioelect.stores.redis.locks import milliseconds
+from aioelect.stores.redis.locks import FENCE_MS, milliseconds
 from aioelect.stores.redis.script_registry import Script, ScriptRegistry
 
 _SCRIPT = Script("redispy")
 _MARK = "ae10ec70"  # a value that begins like this promises a message on release
 _SLOW_POLL = 1.0  # even such a lock may be released by redis-py, through its value
-_FENCE_MS = 60_000
 
 _highest_tokens: WeakKeyDictionary[Connections, int] = WeakKeyDictionary()
 
@@ -83,7 +82,7 @@ class RedisPyStore:
         name, ttl, highest = claim.name, milliseconds(claim.ttl), _highest_tokens.get(self._connections, 0)
         keys = (name, _beside(name, "term")) if fence else (name,)
         who = self.value(claim), int(bool(self._chosen_value)), claim.owner
-        args = request, *who, ttl, ttl + _FENCE_MS, highest, self._channel(name), _MARK
+        args = request, *who, ttl, ttl + FENCE_MS, highest, self._channel(name), _MARK
         return await self._scripts.run(_SCRIPT, keys, args, timeout=timeout)
 
     def _channel(self, name: str) -> str:

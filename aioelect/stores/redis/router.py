@@ -46,7 +46,7 @@ class Router:
 
 
 class Lookup:
-    """A search for servers that all requests share. It goes on when they time out, so that their retries gain by it."""
+    """A search for servers that all requests share. It goes on when they time out, so that their retries can use it."""
 
     def __init__(self, search: Callable[[], Awaitable[None]], *, fresh_for: float) -> None:
         self.failure: Failure | None = None  # of the last search
