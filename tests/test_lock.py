@@ -236,6 +236,16 @@ async def test_abandoned_generators() -> None:
 
 
 @virtual_time
+async def test_permits_entered_by_tasks_that_end() -> None:
+    limit = Semaphore(store := MemoryStore(), "a", 3)
+    await asyncio.gather(limit.__aenter__(), limit.__aenter__())
+    for still_held in 2, 0:  # the first exit could mean either
+        await limit.__aexit__(None, None, None)
+        await asyncio.sleep(1)
+        assert len(await store.names(timeout=1)) == still_held
+
+
+@virtual_time
 async def test_early_release() -> None:
     async with FencedLock(store := MemoryStore(), "a") as term:
         assert await term.release() and await term.release()

@@ -34,7 +34,7 @@ class Blocks:
             return False
         candidates = {task} if task in self._terms else self._others(error)
         if len(candidates) > 1:
-            self._unmatched.append({self._terms[candidate] for candidate in candidates})
+            self._unmatched.append(set(self._terms.values()))
             self._match_exits()
             return False
         term = self._terms.pop(candidates.pop())
@@ -45,14 +45,14 @@ class Blocks:
         """Fixtures and `wait_for` enter in a task that then ends. An abandoned generator is closed by a new task."""
         closing = isinstance(error, GeneratorExit)
         tasks = {task for task in self._terms if closing or task.done()}
-        if not tasks or (len(tasks) > 1 and not closing):
+        if not tasks:
             name = self._settings.name
             message = f"this task has not entered {name!r}, so nothing was released: use acquire() and term.release()"
             raise ConfigurationError(message, name=name)
         return tasks
 
     def _match_exits(self) -> None:
-        """Release the permits of abandoned generators, such as streamed responses that share a semaphore.
+        """Release the permits of blocks that other tasks have left, as in streamed responses that share a semaphore.
 
         Such an exit may belong to any block that was open then. We know which once the others have been left: if the
         first n exits have only n blocks to choose from, those are theirs.

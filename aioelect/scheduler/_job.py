@@ -21,8 +21,8 @@ class Run:
     """What a job's function is called with.
 
     Attributes:
-        due: when the run was due or requested, in the schedule's time zone. It is the same in every attempt, so it
-            makes a good idempotency key.
+        due: when the run was due or requested, in the schedule's time zone. It is the same in every attempt, so its
+            `timestamp()` makes a good idempotency key.
         attempt: counts from 1, across all instances.
         term: this attempt's hold on the job's lock, with its fencing token.
     """

@@ -13,12 +13,13 @@ _MAX_ERROR_LENGTH = 500
 
 
 def adopt(job: Job, record: Record | None, now: datetime) -> Record:
-    """Return the record under this instance's schedule. A new schedule counts from now, unless a run is overdue."""
+    """Return the record under this instance's schedule. A new schedule counts from now; an overdue run is kept."""
     if record is None:
         return Record(now, now, str(job.schedule), job.schedule.after(now))
     if record.schedule == str(job.schedule):
         return record
-    return _advance(job, record, now if now < record.next_due else record.cursor)
+    overdue = record.next_due if record.next_due <= now else None
+    return replace(_advance(job, record, now), requested=overdue or record.requested)
 
 
 def restore(job: Job, stored: Record | None, remembered: Record) -> Record:

@@ -133,6 +133,8 @@ class Worker:
             try:
                 return await requests()
             except StoreError as error:
+                if term.overran and self._campaign.stopped:  # a full Redis renews locks, but takes no record
+                    raise
                 await asyncio.sleep(min(self._retry.failed(error), timing.renewal_pause(self._settings.ttl)))
 
     # The record

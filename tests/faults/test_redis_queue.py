@@ -188,6 +188,16 @@ async def test_deaf_waiter_starts_to_poll(server: Server, proxy: Proxy, name: st
     await gets_in(waiter)
 
 
+@pytest.mark.full
+@pytest.mark.timeout(150)
+async def test_hung_subscription_is_replaced(proxy: Proxy, name: str) -> None:
+    with RedisStore(proxy.client()).watch_record(name, lambda _: None):
+        await eventually(lambda: proxy.names("SUBSCRIBE"), TIMEOUT)
+        await asyncio.sleep(1)
+        proxy.black_hole(hung := proxy.connections[-1])
+        await eventually(lambda: set(proxy.connections) - {hung}, 120)
+
+
 async def test_idle_waiter_is_silent(redis: Redis, proxy: Proxy, name: str) -> None:
     async with FencedLock(redis, name, ttl=LONG):
         waiter = start_waiting(proxy, name)

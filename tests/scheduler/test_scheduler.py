@@ -156,6 +156,16 @@ async def test_a_new_schedule_counts_from_its_deploy() -> None:
     assert shop.dues == [100, 180, 200, 220]
 
 
+@pytest.mark.parametrize(("schedule", "dues"), [(20, [100, 120]), (DAY, [100])])
+@from_midnight
+async def test_a_new_schedule_keeps_an_overdue_run(schedule: float, dues: list[int]) -> None:
+    shop = Shop()
+    await shop.run_for(95)
+    await asyncio.sleep(10)
+    await shop.run_for(30, schedule=schedule, missed="catch_up")
+    assert shop.dues == dues
+
+
 # Errors
 
 
@@ -339,6 +349,16 @@ async def test_a_shutdown_does_not_wait_for_a_dead_store() -> None:
         faults.partition()
         elapsed = stopwatch()
     assert elapsed() < 5
+
+
+@from_midnight
+async def test_a_shutdown_does_not_wait_for_a_full_store() -> None:
+    shop = Shop()
+    async with shop.instance(faults := Faults(shop.store)).running():
+        await asyncio.sleep(100.5)
+        faults.fail_next(1000, request="record")
+        elapsed = stopwatch()
+    assert elapsed() < 25
 
 
 # Faults

@@ -2,9 +2,10 @@
 
 import asyncio
 import random
+import weakref
 from collections.abc import Callable, Sequence
 
-from redis.asyncio.cluster import ClusterNode, NodesManager
+from redis.asyncio.cluster import ClusterNode, NodesManager, RedisCluster
 from redis.crc import key_slot
 
 from aioelect._core import clock
@@ -17,13 +18,34 @@ from aioelect.stores.redis.router import LOOKUP_TIMEOUT, Lookup, Router
 _REDIRECTIONS = 5
 
 
+class Seeds:
+    """The nodes to ask for the map of slots. They outlast idle connections, since nodes may be replaced meanwhile."""
+
+    def __init__(self, client: RedisCluster) -> None:
+        self._client = weakref.ref(client)  # the client is the key under which its store is cached
+        self._first = self._of_client()
+        self._latest: set[Address] = set()
+
+    def addresses(self) -> set[Address]:
+        """Return the first nodes, the latest that we have seen, and those that the user's client knows now."""
+        return self._first | self._latest | self._of_client()
+
+    def update(self, addresses: set[Address]) -> None:
+        """Remember the nodes of a new map."""
+        self._latest = addresses
+
+    def _of_client(self) -> set[Address]:
+        client = self._client()
+        nodes = [] if client is None else [*client.nodes_manager.startup_nodes.values(), *client.get_nodes()]
+        return {(node.host, int(node.port)) for node in nodes}
+
+
 class ClusterRouter(Router):
     """Sends each request to the master of its slot, and fetches the map anew when a node fails or redirects."""
 
-    def __init__(self, connector: Connector, seeds: set[Address], remap: Callable[[Address], Address] | None) -> None:
+    def __init__(self, connector: Connector, seeds: Seeds, remap: Callable[[Address], Address] | None) -> None:
         super().__init__(connector)
         self._seeds = seeds
-        self._known: set[Address] = set()
         self._remap = remap or (lambda address: address)
         self._owners: dict[int, Address] = {}
         self._asked: list[ClusterNode] = []  # whose connections may be open, if a search was cancelled
@@ -87,7 +109,7 @@ class ClusterRouter(Router):
 
     async def _map_slots(self) -> None:
         options = self._connector.pool_options(LOOKUP_TIMEOUT)
-        nodes = [ClusterNode(host, port, **options) for host, port in self._seeds | self._known]
+        nodes = [ClusterNode(host, port, **options) for host, port in self._seeds.addresses()]
         random.shuffle(nodes)  # a node that is cut off has an old map
         manager = NodesManager(nodes, require_full_coverage=False, connection_kwargs=options, address_remap=self._remap)
         self._asked += nodes
@@ -96,7 +118,7 @@ class ClusterRouter(Router):
         finally:
             await self._disconnect(nodes)
         addresses = {name: (node.host, int(node.port)) for name, node in manager.nodes_cache.items()}
-        self._known = set(addresses.values())
+        self._seeds.update(set(addresses.values()))
         self._owners = {slot: addresses[serving[0].name] for slot, serving in manager.slots_cache.items()}
 
     async def _disconnect(self, nodes: list[ClusterNode]) -> None:

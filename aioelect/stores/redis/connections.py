@@ -12,7 +12,7 @@ from aioelect._core import clock
 from aioelect._core.store import Hint
 from aioelect.errors import ConfigurationError, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.redis.cluster import ClusterRouter
+from aioelect.stores.redis.cluster import ClusterRouter, Seeds
 from aioelect.stores.redis.connector import CONNECT_TIMEOUT, Connector
 from aioelect.stores.redis.errors import unexpected
 from aioelect.stores.redis.pipeline import Command
@@ -99,9 +99,8 @@ class _Open:
 
 def _topology(client: object) -> tuple[Connector, Callable[[], Router]]:
     if isinstance(client, RedisCluster):
-        connector, manager = Connector(client), client.nodes_manager
-        seeds = {(node.host, int(node.port)) for node in (*manager.startup_nodes.values(), *client.get_nodes())}
-        return connector, partial(ClusterRouter, connector, seeds, manager.address_remap)
+        connector = Connector(client)
+        return connector, partial(ClusterRouter, connector, Seeds(client), client.nodes_manager.address_remap)
     if not isinstance(client, Redis):
         kind = f"{type(client).__module__}.{type(client).__name__}"
         raise ConfigurationError(f"client is a {kind}: pass a client from redis.asyncio", reason="client")

@@ -24,6 +24,7 @@ _OBSERVER_DELAY = 0.6  # those that wait for no lock poll less often
 _LINGER = 1.0  # an unused channel stays subscribed for this long, since a busy name is soon watched again
 _LONGEST_PAUSE = 30.0
 _SILENCE = 1.0
+_PROBE_AFTER = 60.0  # of silence: a frozen server still answers TCP keepalives
 _MESSAGE = re.compile(r"([0-9]{1,9})(?: (\w+))?")
 
 _Watcher = tuple[str | None, Hint]
@@ -69,7 +70,7 @@ class Subscription:
         return channel in self._live
 
     def expect_message(self, channel: str) -> None:
-        """Note that a name has changed hands. If we have heard nothing, poll until the server confirms it again."""
+        """If we have heard nothing lately, subscribe to the channel again, and poll until the server confirms it."""
         if channel in self._live and channel in self._watchers and clock.now() - self._heard_at > _SILENCE:
             del self._live[channel]
             self._subscribed.discard(channel)
@@ -77,7 +78,7 @@ class Subscription:
             self._start_polling()
 
     def reconnect(self) -> None:
-        """Replace the connection. It sends nothing while it waits, so it can't tell by itself that it hangs."""
+        """Replace the connection. By itself, it takes a minute to notice that it hangs."""
         self._suspect = True
         self._changed.ring_within(0)
 
@@ -121,6 +122,8 @@ class Subscription:
                 confirm_by = clock.now() + CONNECT_TIMEOUT
             elif clock.now() >= confirm_by:
                 return
+            if self._watchers and clock.now() - self._heard_at > _PROBE_AFTER:
+                self.expect_message(min(self._watchers))
             wanted = set(self._watchers)
             subscribed, self._subscribed = self._subscribed, wanted
             self._live = {channel: last for channel, last in self._live.items() if channel in wanted}

@@ -88,3 +88,12 @@ async def test_master_fails(cluster: Cluster, fault: Callable[[Server], None]) -
         return False
 
     await eventually(renewed, 40)
+
+
+async def test_nodes_are_remembered_while_closed(cluster: Cluster, name: str) -> None:
+    seed = cluster.replica
+    store = RedisStore(RedisCluster("127.0.0.1", seed.port))
+    await cycle(store, name)
+    await store.aclose()
+    seed.kill()
+    await cycle(store, name)
