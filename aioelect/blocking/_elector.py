@@ -16,6 +16,23 @@ from aioelect.blocking._clients import BlockingStoreLike, async_store
 from aioelect.blocking._loop import background_loop
 from aioelect.events import Listener
 
+_started: dict["Elector", str] = {}  # by `start()` since the last fork, with their names
+
+
+def _warn_of_fork() -> None:
+    """Warn only once, in the parent: the fork may be harmless, like those of a process pool."""
+    while _started:
+        _, name = _started.popitem()
+        logger.warning(
+            "%s: this process has forked; it keeps campaigning, and its children don't. If they should, as with "
+            "gunicorn --preload, call start() only after the fork",
+            name,
+        )
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_parent=_warn_of_fork, after_in_child=_started.clear)
+
 
 class Elector:
     """Says whether this process leads. It campaigns during a `with` block, or from `start()` to `stop()`.
@@ -84,10 +101,12 @@ class Elector:
         """
         self.__enter__()
         atexit.register(self.stop)
+        _started[self] = self._name
 
     def stop(self) -> None:
         """Stop campaigning, and resign. It waits up to 2 s for the store, and is safe to repeat."""
         atexit.unregister(self.stop)
+        _started.pop(self, None)
         self.__exit__(None, None, None)
 
     def __enter__(self) -> Self:

@@ -29,8 +29,11 @@ class GeventLoop(asyncio.SelectorEventLoop):
     def run_forever(self) -> None:
         pid = os.getpid()
         while os.getpid() == pid:  # unlike a thread, a greenlet survives a fork
-            super().run_forever()
-            self._deferred.wait()
+            if _another_loop_runs():  # asyncio allows only one in a thread
+                gevent.sleep(0.01)
+            else:
+                super().run_forever()
+                self._deferred.wait()
         gevent.event.Event().wait()  # forever: `threading` has forgotten this thread, and would raise at its end
 
 
@@ -67,3 +70,11 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
         gevent.spawn(run)
         return future
+
+
+def _another_loop_runs() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -12,6 +12,8 @@ from collections.abc import Coroutine
 from concurrent.futures import Future
 from typing import TypeVar
 
+from aioelect.errors import ConfigurationError
+
 T = TypeVar("T")
 
 
@@ -19,6 +21,8 @@ class BackgroundLoop:
     """An event loop in a thread that starts at the first use."""
 
     def __init__(self) -> None:
+        if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
+            raise ConfigurationError("eventlet is not supported: use gevent or threads", reason="eventlet")
         self._starting = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None

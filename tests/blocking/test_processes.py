@@ -64,6 +64,46 @@ async def test_greenlets_never_see_the_loop(server: Server) -> None:
     await run(server, script, GEVENT)
 
 
+async def test_gevent_survives_another_loop(server: Server) -> None:
+    script = """
+        import asyncio, gevent
+
+        def work():
+            with FencedLock(url, "stock"):
+                pass
+
+        for _ in range(2):  # before our loop has started, and after
+            worker = gevent.spawn(work)
+            asyncio.run(asyncio.sleep(0.2))
+            worker.get(timeout=20)
+    """
+    await run(server, script, GEVENT)
+
+
+async def test_eventlet_is_refused(server: Server) -> None:
+    script = """
+        import types, pytest, aioelect
+        sys.modules["eventlet.patcher"] = types.SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
+        with pytest.raises(aioelect.ConfigurationError, match="eventlet"):
+            FencedLock(url, "stock").acquire()
+    """
+    await run(server, script)
+
+
+async def test_forks_after_start_warn_once(server: Server) -> None:
+    script = """
+        import io, logging
+        logging.basicConfig(stream=(log := io.StringIO()))
+        Elector(url, "jobs").start()
+        for _ in range(2):
+            if os.fork() == 0:
+                os._exit(0)
+            os.wait()
+        assert log.getvalue().count("jobs: this process has forked") == 1
+    """
+    await run(server, script)
+
+
 async def test_exit_releases_no_lock_in_use(server: Server) -> None:
     script = """
         def work():
