@@ -154,6 +154,25 @@ async def test_renewal_passes_a_crowd(etcd: Etcd) -> None:
         assert await store.read_record("0", timeout=TIMEOUT) == ""
 
 
+async def test_dead_connections_cost_one_try(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        store, claim = EtcdStore(f"http://127.0.0.1:{proxy.port}"), new_claim()
+        await store.acquire(claim, queue=False, timeout=TIMEOUT)
+        while len(proxy.connections) < 4:
+            await asyncio.gather(*(store.holder("a", timeout=TIMEOUT) for _ in range(6)))
+        slow = proxy.request().hold()
+        pending = asyncio.create_task(store.holder(claim.name, timeout=50))
+        held = await slow.reached(timeout=TIMEOUT)
+        for connection in set(proxy.connections) - {held.connection}:
+            proxy.black_hole(connection)
+        with suppress(StoreUnavailable):
+            await store.renew(claim, timeout=0.2)
+        assert await store.renew(claim, timeout=TIMEOUT)
+        slow.release()
+        assert await pending
+        await store.aclose()
+
+
 async def test_one_try_passes_dead_members(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         proxy.black_hole()

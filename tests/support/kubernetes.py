@@ -85,7 +85,7 @@ class ApiServer:
         headers = {"Authorization": f"Bearer {token or self._token}"}
         return httpx2.get(self.url + path, headers=headers, verify=self.tls, trust_env=False, timeout=30)
 
-    def write_kubeconfig(self, url: str, namespace: str, user: dict[str, str]) -> Path:
+    def write_kubeconfig(self, url: str, namespace: str, user: dict[str, object]) -> Path:
         cluster = {"server": url, "certificate-authority": str(self.folder / "ca.crt")}
         config = {
             "current-context": "test",

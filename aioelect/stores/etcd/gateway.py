@@ -11,6 +11,7 @@ import aiohttp
 
 from aioelect._core import clock
 from aioelect.errors import StoreRejected, StoreUnavailable
+from aioelect.stores._per_loop import PerLoop
 from aioelect.stores._watchers import Watchers
 from aioelect.stores.etcd.errors import from_reply, translated
 
@@ -36,13 +37,24 @@ def below(folder: str) -> Json:
     return {"key": encode(f"{folder}/"), "range_end": encode(f"{folder}0")}  # "0" follows "/"
 
 
+def new_session(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
+    """Return an empty pool of connections."""
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(ssl=tls or True),
+        timeout=aiohttp.ClientTimeout(sock_read=_SILENCE),
+        headers={"Grpc-Metadata-Hasleader": "true"},  # otherwise a member without a leader just stays silent
+    )
+
+
 class Gateway:
-    """The connections of one store in one event loop. It stays with one member until that fails.
+    """The requests of one store in one event loop. It stays with one member until that fails.
 
     All `watchers` share one stream of the changes below `prefix`. They watch a key, or the folder that it is in.
     """
 
-    def __init__(self, urls: Sequence[str], login: Json | None, tls: ssl.SSLContext | None, prefix: str) -> None:
+    def __init__(
+        self, urls: Sequence[str], login: Json | None, sessions: PerLoop[aiohttp.ClientSession], prefix: str
+    ) -> None:
         self.watchers = Watchers(self._listen)
         self._urls = list(urls)  # the first is in use
         self._login = login
@@ -52,11 +64,8 @@ class Gateway:
         self._slots = asyncio.Semaphore(_CONNECTIONS)
         self._urgent_slots = asyncio.Semaphore(_CONNECTIONS)
         self._stream: aiohttp.ClientResponse | None = None
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls or True),
-            timeout=aiohttp.ClientTimeout(sock_read=_SILENCE),
-            headers={"Grpc-Metadata-Hasleader": "true"},  # otherwise a member without a leader just stays silent
-        )
+        self._sessions = sessions
+        self._closed = False
 
     async def call(self, path: str, body: Json, deadline: float, *, urgent: bool = False, once: bool = False) -> Json:
         """Return the reply of the first member that has one. With `once`, ask only one member.
@@ -80,21 +89,26 @@ class Gateway:
             slots.release()
 
     async def aclose(self) -> None:
-        """Close all connections."""
+        """End the stream, and send no more requests."""
         await self.watchers.aclose()
-        await self._session.close()
+        self._closed = True
 
     async def _call_member(self, url: str, path: str, body: Json, timeout: float) -> Json:
-        try:
-            with translated():
-                async with asyncio.timeout(timeout):
-                    return await self._post_as_user(url, path, body)
-        except StoreUnavailable as error:
-            if _blames_member(error) and url == self._urls[0]:
-                self._urls.append(self._urls.pop(0))
-                if self._stream:
-                    self._stream.close()
-            raise
+        if self._closed:
+            raise StoreUnavailable("no connection to etcd: the store was closed", reason="connection")
+        with self._sessions.use() as session:
+            try:
+                with translated():
+                    async with asyncio.timeout(timeout):
+                        return await self._post_as_user(url, path, body)
+            except StoreUnavailable as error:
+                if error.reason == "timeout":
+                    self._sessions.retire(session)  # its other connections may be dead too
+                if _blames_member(error) and url == self._urls[0]:
+                    self._urls.append(self._urls.pop(0))
+                    if self._stream:
+                        self._stream.close()
+                raise
 
     async def _post_as_user(self, url: str, path: str, body: Json) -> Json:
         if self._login is None:
@@ -112,18 +126,17 @@ class Gateway:
         return await self._post(url, path, body, self._auth)
 
     async def _post(self, url: str, path: str, body: Json, headers: dict[str, str]) -> Json:
-        if self._session.closed:
-            raise ConnectionAbortedError("the store was closed")
-        async with self._session.post(f"{url}/v3/{path}", json=body, headers=headers) as response:
-            return _parse(await response.read(), response.status)
+        with self._sessions.use() as session:
+            async with session.post(f"{url}/v3/{path}", json=body, headers=headers) as response:
+                return _parse(await response.read(), response.status)
 
     async def _listen(self) -> None:
         # This finds a member that works, and logs in.
         await self.call("kv/range", {"key": encode(f"{self._prefix}/")}, clock.now() + _CONNECT_TIMEOUT)
         body, rest = {"create_request": below(self._prefix)}, b""
-        with translated():
+        with self._sessions.use() as session, translated():
             async with asyncio.timeout(_CONNECT_TIMEOUT):
-                self._stream = await self._session.post(f"{self._urls[0]}/v3/watch", json=body, headers=self._auth)
+                self._stream = await session.post(f"{self._urls[0]}/v3/watch", json=body, headers=self._auth)
             async with self._stream as stream:
                 async for chunk in stream.content.iter_any():  # a line may be too long for readline()
                     *lines, rest = (rest + chunk).split(b"\n")

@@ -20,7 +20,7 @@ from aioelect._core import checks, clock, timing
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect.errors import ConfigurationError, StoreRejected, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.etcd.gateway import Gateway, Json, below, decode, encode
+from aioelect.stores.etcd.gateway import Gateway, Json, below, decode, encode, new_session
 
 
 class EtcdStore:
@@ -60,7 +60,8 @@ class EtcdStore:
         self._prefix = checks.name("prefix", prefix)
         self._base = encode(f"{prefix}/base")
         self._leases: dict[Claim, str] = {}
-        self._gateways = PerLoop(lambda: Gateway(self._urls, login, tls, prefix), Gateway.aclose)
+        self._sessions = PerLoop(lambda: new_session(tls), lambda session: session.close())
+        self._gateways = PerLoop(lambda: Gateway(self._urls, login, self._sessions, prefix), Gateway.aclose)
 
     def __repr__(self) -> str:
         return f"<EtcdStore {' '.join(self._urls)} prefix={self._prefix!r}>"
@@ -135,6 +136,7 @@ class EtcdStore:
     async def aclose(self) -> None:
         """See `Store`."""
         await self._gateways.aclose()
+        await self._sessions.aclose()
 
     async def names(self, *, timeout: float) -> Sequence[str]:
         """See `ListingStore`."""

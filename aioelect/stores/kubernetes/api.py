@@ -1,29 +1,42 @@
 """Requests for Leases, and what their errors mean."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 
 import httpx2
 from lightkube import ApiError, AsyncClient, ConfigError
 from lightkube.resources import coordination_v1
 
+from aioelect._core.tasks import spawn
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.kubernetes.lease import Lease
 
 _PASSING = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GONE, HTTPStatus.TOO_MANY_REQUESTS}
+_LOGIN_TIMEOUT = 60.0
 
 
-@asynccontextmanager
-async def within(timeout: float) -> AsyncIterator[None]:
-    """Put one timeout on all requests of a block."""
-    try:
-        async with asyncio.timeout(timeout):
-            yield
-    except TimeoutError:
-        raise StoreUnavailable(f"Kubernetes didn't answer within {timeout:.3g} s", reason="timeout") from None
+class _Session:
+    """A client and its login. An exec plugin may be slower than any request's timeout, so it runs in a task."""
+
+    def __init__(self, client: AsyncClient, namespace: str | None) -> None:
+        self.client = client
+        user = client.config.user
+        self.login = spawn(self._log_in(namespace)) if user and user.exec else None  # None once it is over
+
+    async def aclose(self) -> None:
+        while self.login and self.login.cancel():  # anyio can swallow a cancellation while it connects
+            await asyncio.wait({self.login}, timeout=0.1)
+        await self.client.aclose()
+
+    async def _log_in(self, namespace: str | None) -> None:
+        # Any request makes lightkube run the plugin and keep the token. The next one will report what is wrong.
+        with suppress(Exception):
+            async with asyncio.timeout(_LOGIN_TIMEOUT):
+                await self.client.get(coordination_v1.Lease, "aioelect-login", namespace=namespace)
+        self.login = None
 
 
 class Api:
@@ -32,11 +45,25 @@ class Api:
     def __init__(self, make_client: Callable[[], AsyncClient], namespace: str | None) -> None:
         self._make_client = make_client
         self._namespace = namespace
-        self._clients = PerLoop(self._configure, AsyncClient.aclose, idle=60)  # a new one may have to log in again
+        self._sessions = PerLoop(self._configure, _Session.aclose, idle=60)  # a new one may have to log in again
+
+    @asynccontextmanager
+    async def within(self, timeout: float) -> AsyncIterator[None]:
+        """Put one timeout on all requests of a block."""
+        with self._sessions.use() as session:
+            logging_in = session.login is not None
+            try:
+                async with asyncio.timeout(timeout):
+                    yield
+            except TimeoutError:
+                if not logging_in:  # its other connections may be dead too, or its token may have expired
+                    self._sessions.retire(session)
+                who = "Kubernetes or its exec plugin" if logging_in else "Kubernetes"
+                raise StoreUnavailable(f"{who} didn't answer within {timeout:.3g} s", reason="timeout") from None
 
     async def read(self, name: str) -> Lease:
         """Return the current version of a Lease, which may be `missing`."""
-        with self._client("get") as client:
+        async with self._client("get") as client:
             try:
                 return Lease(await client.get(coordination_v1.Lease, name, namespace=self._namespace))
             except ApiError as error:
@@ -46,7 +73,7 @@ class Api:
 
     async def write(self, lease: Lease) -> Lease | None:
         """Compare and set. Return the new version, or None if the Lease has changed since it was read."""
-        with self._client("update" if lease.exists else "create") as client:
+        async with self._client("update" if lease.exists else "create") as client:
             try:
                 if lease.exists:
                     return Lease(await client.replace(lease.resource))
@@ -58,35 +85,39 @@ class Api:
 
     async def read_all(self) -> list[Lease]:
         """Return all Leases."""
-        with self._client("list") as client:
+        async with self._client("list") as client:
             return [Lease(resource) async for resource in client.list(coordination_v1.Lease, namespace=self._namespace)]
 
     async def follow(self, on_change: Callable[[Lease], None]) -> None:
         """Report all Leases, and then each change, until there is an error."""
-        with self._client("watch") as client:
+        async with self._client("watch") as client:
             async for change, resource in client.watch(coordination_v1.Lease, namespace=self._namespace):
                 lease = Lease(resource)
                 on_change(Lease.missing(lease.name, self._namespace) if change == "DELETED" else lease)
 
     async def aclose(self) -> None:
         """Close the client of the running event loop."""
-        await self._clients.aclose()
+        await self._sessions.aclose()
 
-    def _configure(self) -> AsyncClient:
+    def _configure(self) -> _Session:
         try:
-            return self._make_client()
+            return _Session(self._make_client(), self._namespace)
         except Exception as error:  # noqa: BLE001 - a parser's message may quote a token
             detail = error if isinstance(error, (ConfigError, OSError)) else type(error).__name__
             message = f"can't configure a Kubernetes client ({detail}): run in a pod, or set KUBECONFIG to a valid file"
             raise StoreRejected(message, reason="configuration") from None
 
-    @contextmanager
-    def _client(self, verb: str) -> Iterator[AsyncClient]:
-        with self._clients.use() as client:
+    @asynccontextmanager
+    async def _client(self, verb: str) -> AsyncIterator[AsyncClient]:
+        with self._sessions.use() as session:
+            if session.login:
+                await asyncio.wait({session.login})
             try:
-                yield client
+                yield session.client
             except Exception as error:  # noqa: BLE001 - lightkube lets the errors of all its dependencies through
-                raise _translate(error, verb, self._namespace or client.namespace) from None
+                if isinstance(error, httpx2.TimeoutException):
+                    self._sessions.retire(session)
+                raise _translate(error, verb, self._namespace or session.client.namespace) from None
 
 
 def _translate(error: Exception, verb: str, namespace: str) -> StoreError:

@@ -11,7 +11,7 @@ from lightkube import AsyncClient
 from aioelect._core import checks, clock, timing
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.kubernetes.api import Api, within
+from aioelect.stores.kubernetes.api import Api
 from aioelect.stores.kubernetes.expiry import Expiry
 from aioelect.stores.kubernetes.lease import holder_identity, lease_name
 from aioelect.stores.kubernetes.tenure import Tenure
@@ -27,8 +27,8 @@ class KubernetesStore:
     The account needs the verbs get, create, update and watch on Leases. The ttl must be at least 1 s.
 
     Args:
-        make_client: returns a new `lightkube.AsyncClient`. The store makes one for each event loop, and closes it.
-            The default uses the pod's service account, or else KUBECONFIG, or else ~/.kube/config.
+        make_client: returns a new `lightkube.AsyncClient`. The store makes one for each event loop and after each
+            timeout, and closes it. The default uses the pod's service account, KUBECONFIG or ~/.kube/config.
         namespace: where the Leases are. Default: that of the pod, or of the kubeconfig's context.
 
     Raises:
@@ -58,7 +58,7 @@ class KubernetesStore:
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""
-        async with within(timeout), self._turn(claim):
+        async with self._api.within(timeout), self._turn(claim):
             if queue and (until := self._others_first_until.get(claim.name)):
                 await asyncio.sleep(until - clock.now())
             while True:
@@ -74,7 +74,7 @@ class KubernetesStore:
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         """See `Store`."""
         tenure = self._tenures.get(claim)
-        async with within(timeout):
+        async with self._api.within(timeout):
             return tenure is not None and await tenure.extend(claim.ttl)
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
@@ -83,7 +83,7 @@ class KubernetesStore:
         if tenure is None:
             return False
         try:
-            async with within(timeout), self._turn(claim):
+            async with self._api.within(timeout), self._turn(claim):
                 held = await (tenure.extend(keep) if keep else tenure.free())
         except BaseException:  # keep it for as long as the caller may try again
             asyncio.get_running_loop().call_later(timing.RELEASE_TIMEOUT, self._tenures.pop, claim, None)
@@ -95,7 +95,7 @@ class KubernetesStore:
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         """See `Store`. A dead holder is reported until this store has seen its Lease unchanged for its duration."""
-        async with within(timeout):
+        async with self._api.within(timeout):
             lease = await self._api.read(lease_name(name))
         remaining = self._expiry.observe(lease)
         return lease.describe(remaining) if remaining else None
@@ -111,17 +111,17 @@ class KubernetesStore:
 
     async def names(self, *, timeout: float) -> Sequence[str]:
         """See `ListingStore`. This needs the verb list."""
-        async with within(timeout):
+        async with self._api.within(timeout):
             return [lease.lock_name for lease in await self._api.read_all() if self._expiry.observe(lease)]
 
     async def read_record(self, name: str, *, timeout: float) -> str | None:
         """See `RecordStore`."""
-        async with within(timeout):
+        async with self._api.within(timeout):
             return (await self._api.read(lease_name(name, "record"))).record
 
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
         """See `RecordStore`."""
-        async with within(timeout):
+        async with self._api.within(timeout):
             while (lease := await self._api.read(lease_name(name, "record"))).record == expected:
                 if await self._api.write(lease.with_record(value)):
                     return True

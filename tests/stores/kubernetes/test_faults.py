@@ -3,15 +3,18 @@
 import asyncio
 import json
 from collections.abc import Callable
-from contextlib import ExitStack, aclosing, closing
+from contextlib import ExitStack, aclosing, closing, suppress
 from http.client import HTTPSConnection
+from pathlib import Path
 
 import httpx2
 import pytest
+from lightkube import AsyncClient, KubeConfig
 
 from aioelect import FencedLock, LeaseLost, StoreUnavailable
 from aioelect.stores import Claim, Granted, KubernetesStore
 from support.kubernetes import Kubernetes
+from support.proxy import Proxy
 from support.wait import eventually
 
 NewStore = Callable[..., KubernetesStore]
@@ -103,6 +106,43 @@ async def test_late_release(store: KubernetesStore, new_store: NewStore, network
     assert await store.release(claim, timeout=10)
     async with FencedLock(new_store(), claim.name, ttl=100):
         assert not await network.deliver()
+
+
+async def test_dead_connections_cost_one_try(new_store: NewStore, proxy: Proxy, claim: Claim) -> None:
+    store = new_store(via=proxy)
+    await store.acquire(claim, queue=False, timeout=20)
+    while len(proxy.connections) < 4:
+        await asyncio.gather(*(store.holder("a", timeout=20) for _ in range(6)))
+    slow = proxy.request().hold()
+    pending = asyncio.create_task(store.holder(claim.name, timeout=50))
+    held = await slow.reached(timeout=20)
+    for connection in set(proxy.connections) - {held.connection}:
+        proxy.black_hole(connection)
+    with suppress(StoreUnavailable):
+        await store.renew(claim, timeout=0.2)
+    assert await store.renew(claim, timeout=20)
+    slow.release()
+    assert await pending
+    await store.aclose()
+
+
+@pytest.mark.parametrize("expired", [False, True])
+async def test_slow_exec_plugin(kubernetes: Kubernetes, tmp_path: Path, expired: bool) -> None:
+    reply, later = tmp_path / "reply", tmp_path / "later"
+    reply.write_text(json.dumps({"status": {"token": "expired" if expired else kubernetes.token}}))
+    later.write_text(json.dumps({"status": {"token": kubernetes.token}}))
+    script = f"sleep 1.5; cat {reply}; cp {later} {reply}"
+    plugin = {"apiVersion": "client.authentication.k8s.io/v1beta1", "command": "sh", "args": ["-c", script]}
+    config = kubernetes.server.write_kubeconfig(kubernetes.server.url, kubernetes.namespace, {"exec": plugin})
+    store = KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(config)))
+
+    async def answers() -> bool:
+        with suppress(StoreUnavailable):
+            return await store.holder("a", timeout=1) is None
+        return False
+
+    async with aclosing(store):
+        await eventually(answers, timeout=40)
 
 
 async def test_frozen_server(kubernetes: Kubernetes, store: KubernetesStore) -> None:
