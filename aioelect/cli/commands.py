@@ -1,6 +1,7 @@
 """The list of commands, and how their errors become exit codes."""
 
 import logging
+import signal
 
 import click
 
@@ -29,7 +30,7 @@ def run_command_line() -> int:
     """Run the chosen command, and return its exit code."""
     logging.basicConfig(format="aioelect: %(message)s")
     try:
-        return cli.main(hide_arguments(), prog_name="aioelect", standalone_mode=False) or 0
+        code = cli.main(hide_arguments(), prog_name="aioelect", standalone_mode=False) or 0
     except click.UsageError as error:
         click.echo(masked(error.format_message()), err=True)
         return Exit.USAGE  # not click's 2, which many commands under `run` use themselves
@@ -41,3 +42,7 @@ def run_command_line() -> int:
     except AioelectError as error:
         warn(error)
         return exit_code(error)
+    if code == -signal.SIGINT:  # a shell abandons its script only if we die of the signal too
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    return code if code >= 0 else 128 - code

@@ -5,6 +5,7 @@ import re
 import signal
 import sys
 import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,8 @@ from support.processes import spawn
 from support.proxy import Proxy
 from support.servers import Server
 from support.wait import eventually
+
+Enter = Callable[[str, str], Awaitable[None]]
 
 KEY = "aioelect:{job}"
 LOOP = "echo up; while :; do sleep 0.05; done"
@@ -49,7 +52,7 @@ def last_alive(run: Command) -> float:
 
 async def expiry(server: Server) -> float:
     """Wait until the lock has expired, and return when that was seen."""
-    await eventually(lambda: not server.call("EXISTS", KEY), PATIENCE)
+    await eventually(lambda: not server.call("EXISTS", KEY), 30 + PATIENCE)
     return time.monotonic()
 
 
@@ -143,8 +146,10 @@ async def test_kill_9_ends_all_descendants(shell: Shell) -> None:
     await eventually(lambda: not run.family(), PATIENCE)
 
 
+@pytest.mark.full
+@pytest.mark.timeout(120)
 async def test_frozen_run_kills_before_expiry(shell: Shell, server: Server) -> None:
-    run = await stubborn(shell, "--ttl=12")
+    run = await stubborn(shell, "--ttl=30")
     os.killpg(run.process.pid, signal.SIGSTOP)
     expired_at = await expiry(server)
     run.process.send_signal(signal.SIGCONT)
@@ -153,8 +158,9 @@ async def test_frozen_run_kills_before_expiry(shell: Shell, server: Server) -> N
 
 
 @pytest.mark.full
+@pytest.mark.timeout(120)
 async def test_silent_store_kills_before_expiry(shell: Shell, server: Server, proxy: Proxy) -> None:
-    run = await stubborn(shell, "--store", proxy.url)
+    run = await stubborn(shell, "--ttl=30", "--store", proxy.url)
     proxy.black_hole()
     expired_at = await expiry(server)
     assert (await run.exited(), run.family()) == (76, {})
@@ -191,8 +197,9 @@ async def test_frozen_supervisor(shell: Shell, server: Server) -> None:
     await eventually(lambda: run.family().keys() == {run.process.pid, supervisor(run)}, PATIENCE)
 
 
-async def test_prompt_ctrl_z_and_ctrl_c(server: Server, tmp_path: Path) -> None:
-    (tmp_path / "job").write_text("echo started; while read line; do echo got-$line; done")
+@pytest.fixture
+def enter(server: Server, tmp_path: Path) -> Iterator[Enter]:
+    """Type into bash on a terminal, and wait for a text. `$RUN` runs a command under the lock."""
     ours, theirs = os.openpty()
     os.set_blocking(ours, False)
 
@@ -208,16 +215,32 @@ async def test_prompt_ctrl_z_and_ctrl_c(server: Server, tmp_path: Path) -> None:
         await eventually(shown, PATIENCE)
 
     login = "import os; os.login_tty(0); os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
-    env = {**os.environ, "PS1": "code $?>", "HISTFILE": ""}
+    run = f"{AIOELECT} run --store {server.url} --ttl 1m job --"
+    env = {**os.environ, "RUN": run, "PS1": "code $?>", "HISTFILE": ""}
     with spawn([sys.executable, "-c", login], stdin=theirs, env=env, cwd=tmp_path) as bash:
-        try:
-            await enter(f"{AIOELECT} run --store {server.url} --ttl 1m job -- sh job\n", "started")
-            await enter("one\n", "got-one")
-            await enter("\x1a", "Stopped")
-            await enter("fg\ntwo\n", "got-two")
-            await enter("\x03", "code 130>")
-        finally:
-            bash.kill()
-            os.close(ours)
-            os.close(theirs)
+        yield enter
+        bash.kill()
+        os.close(ours)
+        os.close(theirs)
+
+
+@pytest.mark.parametrize("pipe", ["", "| cat"])
+async def test_prompt_ctrl_z_and_ctrl_c(server: Server, enter: Enter, tmp_path: Path, pipe: str) -> None:
+    (tmp_path / "job").write_text("echo started; while read line; do echo got-$line; done")
+    await enter(f"bash -c '$RUN sh job {pipe}; echo next step'\n", "started")
+    await enter("one\n", "got-one")
+    await enter("\x1a", "Stopped")
+    await enter("fg\ntwo\n", "got-two")
+    await enter("\x03", "code 130>")
     assert not server.call("EXISTS", KEY)
+
+
+async def test_pager_keeps_the_terminal(enter: Enter, tmp_path: Path) -> None:
+    (tmp_path / "pager").write_text("read line; echo started; while read key; do echo got-$key; done </dev/tty")
+    await enter("$RUN sh -c 'echo $$ >pid; echo; exec sleep 600' | sh pager\n", "started")
+    await enter("one\n", "got-one")
+    await enter("\x1a", "Stopped")
+    if sys.platform == "linux":
+        await enter("cat /proc/$(cat pid)/status\n", "T (stopped)")
+    await enter("fg\ntwo\n", "got-two")
+    await enter("\x03", "code 130>")

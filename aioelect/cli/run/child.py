@@ -26,6 +26,7 @@ class Child:
         self._control: socket.socket | None = None
         self._group: int | None = None
         self._interrupted = False
+        self._suspending = False
 
     @property
     def started(self) -> bool:
@@ -33,16 +34,23 @@ class Child:
         return self._control is not None
 
     async def run(self, term: Term) -> int:
-        """Run the command, and return its exit code. Even a cancellation waits until all its processes have ended."""
+        """Run the command, and return its exit code, or -N if signal N has ended it.
+
+        Even a cancellation waits until all its processes have ended.
+        """
         control, theirs = socket.socketpair()
         # On an error the socket is closed first, so the supervisor kills everything while we wait for it.
         with self._start_supervisor(term, theirs), control:
             self._control = control
+            self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
             try:
-                return await term.to_thread(self._follow, control)
+                code = await term.to_thread(self._follow, control)
             finally:
-                self._take_terminal()
+                had_terminal = self._take_terminal()
                 self._group = None
+        if had_terminal and code == -signal.SIGINT and not self._interrupted:
+            os.killpg(0, signal.SIGINT)  # Ctrl-C was also meant for the script that has called us
+        return code
 
     def on_event(self, event: events.Event) -> None:
         """Move the supervisor's deadline after a renewal, and stop the command after a loss."""
@@ -59,14 +67,15 @@ class Child:
 
     def resume(self) -> None:
         """Continue the command after the shell's `fg` or `bg`."""
-        if self._group and supervisor.foreground_group() == os.getpgrp():
+        self._suspending = False
+        if self._group and _is_interactive():
             supervisor.give_terminal(self._group)
         self.send_signal(signal.SIGCONT)
 
     def _start_supervisor(self, term: Term, control: socket.socket) -> subprocess.Popen[bytes]:
         with control:
             control.set_inheritable(True)
-            place = "foreground" if supervisor.foreground_group() == os.getpgrp() else "background"
+            place = "foreground" if _is_interactive() else "background"
             settings = map(str, (control.fileno(), _deadline(term), self._grace, place))
             return subprocess.Popen(  # noqa: S603
                 [sys.executable, "-I", "-S", supervisor.__file__, *settings, *self._command],
@@ -87,21 +96,36 @@ class Child:
                 match report.split():
                     case ["started", pid]:
                         self._group = int(pid)
-                    case ["suspended"]:
-                        self._loop.call_soon_threadsafe(self._suspend)
+                    case ["suspended", number]:
+                        self._loop.call_soon_threadsafe(self._on_suspended, int(number))
                     case ["failed", errno]:
                         warn(f"{self._command[0]}: {os.strerror(int(errno))}")
                         return Exit.NOT_EXECUTABLE
                     case ["ended", code]:
                         return int(code)
         self._signal_group(signal.SIGKILL)  # the supervisor has died
-        return 128 + signal.SIGKILL
+        return -signal.SIGKILL
 
-    def _suspend(self) -> None:
-        """After Ctrl-Z, suspend this process too, so that the shell shows its prompt."""
-        if self._take_terminal():
-            os.killpg(0, signal.SIGTSTP)
-            self.resume()
+    def _ask_to_suspend(self) -> None:
+        self._suspending = True
+        self.send_signal(signal.SIGTSTP)
+
+    def _on_suspended(self, number: int) -> None:
+        if number in (signal.SIGTTIN, signal.SIGTTOU):  # it needs the terminal, perhaps to ask for a password
+            if self._group and supervisor.foreground_group() == os.getpgrp():
+                supervisor.give_terminal(self._group)
+                self.resume()
+        elif self._take_terminal():  # Ctrl-Z has reached only the command
+            self._suspend(0)
+        elif self._suspending:
+            self._suspend(os.getpid())
+
+    def _suspend(self, pid: int) -> None:
+        """Suspend this process too, or with 0 its whole group, so that the shell shows its prompt."""
+        self._loop.remove_signal_handler(signal.SIGTSTP)
+        os.kill(pid, signal.SIGTSTP)
+        self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
+        self.resume()
 
     def _take_terminal(self) -> bool:
         if self._group and supervisor.foreground_group() == self._group:
@@ -117,6 +141,11 @@ class Child:
         if self._control:
             with suppress(OSError):  # the supervisor has ended
                 self._control.send(f"{line}\n".encode(), socket.MSG_DONTWAIT)
+
+
+def _is_interactive() -> bool:
+    """Whether the command gets the terminal without asking. In a pipeline, a pager may need it."""
+    return all(map(os.isatty, (0, 1, 2))) and supervisor.foreground_group() == os.getpgrp()
 
 
 def _deadline(term: Term) -> float:

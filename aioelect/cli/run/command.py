@@ -116,4 +116,4 @@ async def _handle_signals(task: asyncio.Task[int], child: Child) -> int:
     for number in forwarded_signals():
         loop.add_signal_handler(number, on_signal, number)
     await asyncio.wait({task})
-    return 128 + received if task.cancelled() else task.result()
+    return -received if task.cancelled() else task.result()

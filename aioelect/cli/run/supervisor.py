@@ -10,7 +10,8 @@ It reads these lines from the socket:
     stop            send SIGTERM to all processes, and kill them after GRACE seconds at the latest
     kill            kill them now
 
-It writes "started PID", "suspended", "failed ERRNO" and, once no process is left, "ended CODE".
+It writes "started PID", "suspended SIGNAL", "failed ERRNO" and, once no process is left, "ended CODE". As in
+`subprocess`, a negative code stands for a signal.
 """
 
 import ctypes
@@ -159,10 +160,9 @@ class Supervisor:
             if pid == 0:
                 return True
             if pid == self._command.pid and os.WIFSTOPPED(status):
-                self._report("suspended")
+                self._report(f"suspended {os.WSTOPSIG(status)}")
             elif pid == self._command.pid:
-                code = os.waitstatus_to_exitcode(status)
-                self._code = code if code >= 0 else 128 - code
+                self._code = os.waitstatus_to_exitcode(status)
                 self._stop()  # whatever it has left behind
 
     def _report(self, line: str) -> None:
