@@ -28,6 +28,7 @@ class Item(Base):
     __tablename__ = "items"
     id: Mapped[int] = mapped_column(primary_key=True)
     order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"))
+    order: Mapped["Order"] = relationship(viewonly=True)
 
 
 class Order(Base):
@@ -88,6 +89,27 @@ async def test_loaded_objects_are_fresh(sessions: Sessions, engine: Engine, comm
 
     await asyncio.gather(increment(), increment())
     assert paid(engine) == 2
+
+
+@pytest.mark.parametrize("expire_on_commit", [False, True])
+async def test_lazy_relationships_stay_loaded(sessions: Sessions, expire_on_commit: bool) -> None:
+    async with sessions.begin() as other:
+        other.add(Item(id=1, order_id=1))
+    async with sessions(expire_on_commit=expire_on_commit) as session:
+        item = await session.get_one(Item, 1)
+        await session.refresh(item, ["order"])
+        await session.refresh(item.order, ["items"])
+        async with sessions.begin() as other:
+            other.add(Item(id=2, order_id=1))
+        async with PostgresGuard(session).transaction(1, resource="order:1"):
+            assert len(item.order.items) == 2
+
+
+async def test_sessionmaker_of_async_sessions(async_engine: AsyncEngine, engine: Engine) -> None:
+    sessions: Sessions = sessionmaker(async_engine, class_=AsyncSession)  # type: ignore[call-overload]
+    async with PostgresGuard(sessions).transaction(1, resource="order:1") as session:
+        (await session.get_one(Order, 1)).paid = 1
+    assert paid(engine) == 1
 
 
 async def test_deleted_objects_are_gone(sessions: Sessions) -> None:

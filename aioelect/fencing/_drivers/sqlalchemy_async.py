@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, nullcontext
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.orm import sessionmaker
 
 from aioelect.fencing._drivers import sqlalchemy_sync as sync
 from aioelect.fencing._drivers.base import Connect, Link
@@ -11,6 +12,8 @@ from aioelect.fencing._drivers.base import Connect, Link
 
 def connector(target: object) -> Connect | None:
     if isinstance(target, async_sessionmaker):
+        return lambda: _borrow(target())
+    if isinstance(target, sessionmaker) and issubclass(target.class_, AsyncSession):  # as in SQLAlchemy 1.4
         return lambda: _borrow(target())
     if isinstance(target, AsyncEngine):
         return lambda: _borrow(target.connect())
@@ -29,6 +32,7 @@ async def _borrow(handle: AsyncSession | AsyncConnection) -> AsyncIterator[Link]
 class _Link(Link):
     def __init__(self, handle: AsyncSession | AsyncConnection) -> None:
         self.handle = self._handle = handle
+        self._loaded: sync.Loaded = []
 
     def dialect(self) -> str:
         handle = self._handle
@@ -36,6 +40,8 @@ class _Link(Link):
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
+        if isinstance(self._handle, AsyncSession):  # first, since a commit may expire everything
+            self._loaded = sync.loaded_attributes(self._handle.sync_session)
         await self._handle.run_sync(sync.end_reading)
         async with self._handle.begin():
             yield
@@ -46,4 +52,4 @@ class _Link(Link):
     async def prepare(self) -> None:
         await self._handle.run_sync(sync.prepare)
         if isinstance(self._handle, AsyncSession):  # which can't load an expired attribute when it is read
-            await self._handle.run_sync(sync.load_expired)
+            await self._handle.run_sync(sync.load_expired, self._loaded)

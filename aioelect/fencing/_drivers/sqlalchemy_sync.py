@@ -4,10 +4,13 @@ from collections.abc import Sequence
 
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.orm.attributes import instance_state
 
 from aioelect.errors import ConfigurationError
 from aioelect.fencing._drivers.base import already_in_transaction
 from aioelect.fencing._sql import named
+
+Loaded = list[tuple[object, set[str]]]  # objects, each with the names of its loaded attributes
 
 
 def dialect(bind: Engine | Connection) -> str:
@@ -41,10 +44,18 @@ def prepare(handle: Session | Connection) -> None:
         handle.expire_all()
 
 
-def load_expired(session: Session) -> None:
-    """Load the session's objects again. Those whose rows are gone leave the session."""
-    for cls, key, shard in list(session.identity_map.keys()):
-        session.get(cls, key, identity_token=shard)
+def loaded_attributes(session: Session) -> Loaded:
+    """Return what can be read of each object without a query."""
+    return [(instance, set(instance_state(instance).dict)) for instance in session]
+
+
+def load_expired(session: Session, loaded: Loaded) -> None:
+    """Load the objects again. Those whose rows are gone leave the session."""
+    for instance, names in loaded:
+        state = instance_state(instance)
+        found = session.get(state.mapper, state.identity, identity_token=state.identity_token)
+        if found is instance and (missing := names & state.unloaded):  # lazy relationships and deferred columns
+            session.refresh(instance, missing)
 
 
 def _has_only_read(session: Session) -> bool:
