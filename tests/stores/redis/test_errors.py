@@ -99,6 +99,25 @@ async def test_busy_server(make_server: Callable[..., Server]) -> None:
         await take(store, "a")
 
 
+async def test_loading_server(make_server: Callable[..., Server]) -> None:
+    server = make_server(key_load_delay=100_000, loading_process_events_interval_bytes=1024, rdbcompression="no")
+    server.call("DEBUG", "POPULATE", 1000, "key", 2048)
+    with suppress(TimeoutError):
+        server.call("DEBUG", "RELOAD", timeout=0.2)
+    await eventually(lambda: "Loading RDB" in server.log, TIMEOUT)
+    with pytest.raises(StoreUnavailable, match="still loading"):
+        await take(RedisStore(server.client()), "a")
+
+
+async def test_failing_disk(make_server: Callable[..., Server]) -> None:
+    server = make_server(save="3600 1")
+    (server.folder / "dump.rdb").mkdir()
+    server.call("BGSAVE")
+    await eventually(lambda: server.info("persistence")["rdb_last_bgsave_status"] == "err", TIMEOUT)
+    with pytest.raises(StoreUnavailable, match="can't save"):
+        await take(RedisStore(server.client()), "a")
+
+
 async def test_full_server_renews_and_hands_over(each_version: str | None, own_server: Server, name: str) -> None:
     store = RedisStore(own_server.client())
     claim = await take(store, name)
