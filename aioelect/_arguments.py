@@ -38,6 +38,9 @@ def make_settings(
 ) -> Settings:
     """Check the arguments, and fill in their defaults."""
     ttl = checks.seconds("ttl", ttl, least=0.1, most=86400)
+    min_hold = checks.seconds("min_hold", min_hold)
+    if min_hold > ttl:
+        raise checks.refuse("min_hold", min_hold, f"at most the ttl, {ttl:g} s")
     opened = open_store(store, prefix)
     if opened is store and isinstance(opened, LimitedStore):
         opened.check_ttl(ttl)
@@ -53,7 +56,7 @@ def make_settings(
         identity=None if identity is None else checks.text("identity", identity),
         listeners=default_listeners() if listeners is None else _check_listeners(listeners),
         tokens=tokens,
-        min_hold=checks.seconds("min_hold", min_hold, most=ttl),
+        min_hold=min_hold,
         shutdown_timeout=checks.seconds("shutdown_timeout", shutdown_timeout),
         metadata=metadata,
         permits=permits,

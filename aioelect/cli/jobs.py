@@ -43,7 +43,9 @@ def _print_jobs(statuses: dict[str, JobStatus]) -> None:
         rows.append(
             (job, _format(status.next_run), status.running_on, _format(last.started if last else None), took, outcome)
         )
-        if error := last.error if last else status.problem:
+        if status.retrying:
+            errors.append(f"{job}: retrying after {status.retrying}")
+        elif error := last.error if last else status.problem:
             errors.append(f"{job}: {error}")
     print_table(["job", "next run (UTC)", "running on", "last run (UTC)", "took", "outcome"], rows)
     if errors:

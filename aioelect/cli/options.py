@@ -16,7 +16,7 @@ store_option = click.option(
     "--redis",
     "url",
     metavar="URL",
-    envvar=["AIOELECT_STORE", "AIOELECT_REDIS"],
+    envvar=["AIOELECT_STORE", "AIOELECT_REDIS"],  # the second is its name in 0.1
     default="redis://localhost",
     help="The address of Redis, PostgreSQL, etcd or Kubernetes. Also from AIOELECT_STORE.",
 )

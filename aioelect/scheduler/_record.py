@@ -47,6 +47,7 @@ class Attempt:
     failures: int = 0
     crashes: int = 0
     retry_at: datetime | None = None  # set when the attempt has ended
+    error: str | None = None  # of the latest attempt that had one
 
 
 @dataclass(frozen=True, slots=True)

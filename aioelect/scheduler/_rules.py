@@ -62,6 +62,8 @@ def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
     """Return the record after its running attempt has ended: with a time for the next one, or with the run finished."""
     attempt = record.running
     assert attempt is not None
+    error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"[:_MAX_ERROR_LENGTH]
+    attempt = replace(attempt, error=error or attempt.error)
     match result.outcome:
         case "interrupted":
             return replace(record, attempt=replace(attempt, retry_at=now))
@@ -72,7 +74,6 @@ def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
             return replace(record, attempt=replace(attempt, retry_at=now + pause, failures=attempt.failures + 1))
         case "succeeded":
             record = replace(record, last_success=now)
-    error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"[:_MAX_ERROR_LENGTH]
     run = LastRun(
         attempt.due, attempt.started, result.duration, result.outcome, error, attempt.number, attempt.identity
     )

@@ -16,12 +16,12 @@ from aioelect._core.runner import Runner
 from aioelect._core.settings import TokenSource
 from aioelect.errors import ConfigurationError, StoreRejected
 from aioelect.events import Listener
-from aioelect.scheduler._group import WorkerGroup
 from aioelect.scheduler._index import Index
 from aioelect.scheduler._job import Job, Run, takes_run
 from aioelect.scheduler._record import LastRun, decode, encode, record_name
 from aioelect.scheduler._rules import adopt
 from aioelect.scheduler._schedules import Schedule, as_schedule, utc_now
+from aioelect.scheduler._workers import WorkerGroup
 
 F = TypeVar("F", bound=Callable[[Run], object] | Callable[[], object])
 
@@ -38,6 +38,7 @@ class JobStatus:
         running_on: the identity of the instance that runs the job now, if any.
         last_run: how the latest finished run went.
         last_success: when a run last succeeded.
+        retrying: while a run is being tried again, the error of its previous attempt.
         problem: why the job's record can't be read. All else is None then.
     """
 
@@ -46,6 +47,7 @@ class JobStatus:
     running_on: str | None = None
     last_run: LastRun | None = None
     last_success: datetime | None = None
+    retrying: str | None = None
     problem: str | None = None
 
 
@@ -110,6 +112,11 @@ class Scheduler:
 
     def __repr__(self) -> str:
         return f"<Scheduler {self._name!r} jobs={list(self._jobs)}>"
+
+    @property
+    def is_running(self) -> bool:
+        """False before the start, after the end, and if the store's refusal has ended it. For a liveness probe."""
+        return self._runner.is_active
 
     def job(
         self,
@@ -262,4 +269,5 @@ class Scheduler:
                 running_on = attempt.identity
             else:  # its instance has died
                 next_run = attempt.due
-        return JobStatus(record.schedule, next_run, running_on, record.last_run, record.last_success)
+        retrying = record.attempt.error if record.attempt else None
+        return JobStatus(record.schedule, next_run, running_on, record.last_run, record.last_success, retrying)

@@ -179,6 +179,7 @@ async def test_retries_count_across_instances(caplog: pytest.LogCaptureFixture) 
 
     shop = Shop(body)
     await shop.run_for(107, retries=3)
+    assert (await shop.instance().status())["work"].retrying == "ValueError: no paper"
     await shop.run_for(95, retries=3)
     assert starts == [(100, 1), (105, 2), (115, 3), (135, 4), (200, 1)]
     run = await last_run(shop.store)
@@ -475,6 +476,7 @@ async def test_running_instances_restore_lost_records() -> None:
     shop = Shop(store=store)
     async with shop.instance().running() as scheduler:
         await asyncio.sleep(199.5)
+        assert scheduler.is_running
         store.flush()
         await asyncio.sleep(50)
     assert shop.dues == [100, 200]
