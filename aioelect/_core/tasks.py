@@ -34,9 +34,10 @@ async def wait_fully(wait: Callable[[], Awaitable[object]], on_cancel: Callable[
     """Await `wait()`. If the caller is cancelled, call `on_cancel`, keep waiting, and raise afterwards."""
     try:
         await wait()
-        return
     except asyncio.CancelledError as first:
         cancelled = first
+    else:
+        return
     on_cancel()
     with anyio.CancelScope(shield=True):  # keeps a cancelled anyio scope from spinning, but doesn't stop task.cancel()
         while True:
