@@ -62,6 +62,25 @@ stores.EtcdStore
     assert done.stderr.endswith("install aioelect with the extra [etcd]\n"), done.stderr
 
 
+def test_no_import_delays_a_new_leader() -> None:
+    script = """
+import asyncio, sys
+from aioelect import Elector
+from aioelect.testing import MemoryStore
+
+loaded = {}
+
+async def work(term):
+    print(sorted(sys.modules.keys() - loaded["Acquired"]))
+
+def note(event):
+    loaded[type(event).__name__] = set(sys.modules)
+
+asyncio.run(Elector(MemoryStore(), "a", listeners=[note]).run(work))
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "[]\n"
+
+
 def test_wheel_is_complete(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=ROOT, check=True)
     files = [path for suffix in ("py", "lua", "sql") for path in ROOT.glob(f"aioelect/**/*.{suffix}")]

@@ -100,7 +100,7 @@ class Campaign:
 
     async def _acquire(self, pause: float) -> LockTerm:
         while True:
-            await asyncio.sleep(pause)
+            await anyio.sleep(pause)  # anyio loads its backend at first use, which must not delay a hand-over
             try:
                 return await acquire(self._settings, None, self.retry)
             except StoreUnavailable as error:  # our token source has failed, and that of another instance may work
