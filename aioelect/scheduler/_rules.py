@@ -22,6 +22,17 @@ def adopt(job: Job, record: Record | None, now: datetime) -> Record:
     return replace(_advance(job, record, now), requested=overdue or record.requested)
 
 
+def reclaim(job: Job, record: Record, now: datetime) -> Record:
+    """Return the record under our schedule, if it waits for a run that only another schedule has.
+
+    An old instance may be the last to write during a deploy, and the next to start would take that run for a missed
+    one. The cursor stays, so the run still happens if the old instance is alive.
+    """
+    if record.next_due <= now < job.schedule.after(record.cursor):
+        return _advance(job, record, record.cursor)
+    return record
+
+
 def restore(job: Job, stored: Record | None, remembered: Record) -> Record:
     """Return the stored record, with what we remember if the store has lost it."""
     if stored is None:

@@ -33,7 +33,7 @@ class JobStatus:
     """The state of a job. Times are in UTC.
 
     Attributes:
-        schedule: in words, from the instance that last started up or ran the job.
+        schedule: in words. Just after a deploy it may be the old one, until its next run would have been due.
         next_run: when the next run or retry is due.
         running_on: the identity of the instance that runs the job now, if any.
         last_run: how the latest finished run went.

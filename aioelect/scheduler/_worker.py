@@ -68,8 +68,11 @@ class Worker:
                     await self._alarm.sleep(self._settings.ttl)
 
     async def _step(self) -> None:
-        left = _rules.seconds_until_due(self._job, await self._read(), utc_now())
+        record, now = await self._read(), utc_now()
         self._retry.succeeded()
+        left = _rules.seconds_until_due(self._job, record, now)
+        if record.next_due > now:  # if that is by another schedule, we reclaim the record then
+            left = min(left, (record.next_due - now).total_seconds())
         if left > 0:
             await self._alarm.sleep(min(left - _WAKE_EARLY, _MAX_SLEEP) if left > 2 * _WAKE_EARLY else left)
         elif term := await self._campaign.win():
@@ -148,7 +151,7 @@ class Worker:
             if stored is None:
                 self._on_missing()
             if self._record:
-                record = _rules.restore(self._job, stored, self._record)
+                record = _rules.reclaim(self._job, _rules.restore(self._job, stored, self._record), utc_now())
             else:
                 record = _rules.adopt(self._job, stored, utc_now())
             if record == stored or await self._write(record):

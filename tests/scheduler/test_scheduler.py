@@ -166,6 +166,21 @@ async def test_a_new_schedule_keeps_an_overdue_run(schedule: float, dues: list[i
     assert shop.dues == dues
 
 
+@from_midnight
+async def test_an_old_schedule_ends_with_its_last_instance() -> None:
+    shop, nightly = Shop(), Daily("03:00")
+    async with shop.instance(schedule=10).running() as old:
+        await asyncio.sleep(15)
+        async with shop.instance(schedule=nightly, missed="catch_up").running() as new:
+            await asyncio.sleep(10)
+            old.stop()
+            await asyncio.sleep(10)
+            assert (await new.status())["work"].next_run == START + timedelta(hours=3)
+    await asyncio.sleep(2 * DAY)
+    await shop.run_for(10, schedule=nightly, missed="catch_up")
+    assert shop.dues == [10, 20, 3 * 3600, DAY + 3 * 3600]
+
+
 # Errors
 
 
