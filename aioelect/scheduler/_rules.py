@@ -73,7 +73,7 @@ def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
     """Return the record after its running attempt has ended: with a time for the next one, or with the run finished."""
     attempt = record.running
     assert attempt is not None
-    error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"[:_MAX_ERROR_LENGTH]
+    error = None if result.error is None else _describe(result.error)[:_MAX_ERROR_LENGTH]
     attempt = replace(attempt, error=error or attempt.error)
     match result.outcome:
         case "interrupted":
@@ -89,6 +89,12 @@ def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
         attempt.due, attempt.started, result.duration, result.outcome, error, attempt.number, attempt.identity
     )
     return replace(record, attempt=None, last_run=run)
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error, BaseExceptionGroup):  # its own text only counts the errors
+        return "; ".join(map(_describe, error.exceptions))
+    return f"{type(error).__name__}: {error}"
 
 
 def _advance(job: Job, record: Record, to: datetime) -> Record:

@@ -202,6 +202,17 @@ async def test_retries_count_across_instances(caplog: pytest.LogCaptureFixture) 
     assert "ValueError: no paper" in caplog.text
 
 
+@from_midnight
+async def test_the_errors_of_a_task_group_are_recorded() -> None:
+    async def body(_: Run) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+    shop = Shop(body)
+    await shop.run_for(150)
+    assert (await last_run(shop.store)).error == "ValueError: no paper"
+
+
 async def exit_process(_: Run) -> None:
     sys.exit(1)
 
