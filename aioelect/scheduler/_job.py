@@ -9,6 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from aioelect._core import checks, clock
+from aioelect._core.tasks import current_task, join
 from aioelect._core.term import LockTerm
 from aioelect._term import Term
 from aioelect.errors import AioelectError
@@ -60,13 +61,18 @@ class Job:
         call = _Call(partial(self.function, run) if self.takes_run else self.function)
         began = clock.now()
         task = term.start_task(partial(call.run, term))
-        in_time, _ = await asyncio.wait({task}, timeout=self.timeout)
-        if not in_time:
+        timed_out = False
+        try:
+            await asyncio.wait({task}, timeout=self.timeout)
+            if timed_out := not task.done():
+                term.stop()
+        except asyncio.CancelledError:  # a shutdown is cancelling all tasks, but the outcome has to be recorded
+            current_task().uncancel()
             term.stop()
-            await asyncio.wait({task})
+        await join(task)
 
         duration = clock.now() - began
-        if not in_time:
+        if timed_out:
             return Result("timed out", duration, TimeoutError(f"the job took longer than {self.timeout:g} s"))
         if term.error:  # of a task that the job has started
             return Result("failed", duration, term.error)

@@ -366,6 +366,26 @@ async def test_a_cancellation_at_any_point_loses_and_repeats_nothing(tenths: int
     assert "crashed" not in shop.outcomes
 
 
+@pytest.mark.parametrize(("finishes", "outcomes"), [(True, ["succeeded"]), (False, ["interrupted", "succeeded"])])
+@from_midnight
+async def test_a_shutdown_that_cancels_all_tasks_records_the_outcome(finishes: bool, outcomes: list[str]) -> None:
+    async def body(_: Run) -> None:
+        try:
+            await asyncio.sleep(5)
+        except asyncio.CancelledError:
+            if not finishes:  # a thread would finish
+                raise
+
+    shop, before = Shop(body), asyncio.all_tasks()
+    running = asyncio.create_task(shop.instance().run())
+    await asyncio.sleep(101)
+    for task in asyncio.all_tasks() - before:  # as asyncio.run() does at its end
+        task.cancel()
+    await asyncio.wait({running})
+    await shop.run_for(10)
+    assert shop.outcomes == outcomes
+
+
 @from_midnight
 async def test_a_shutdown_does_not_wait_for_a_dead_store() -> None:
     shop = Shop()
