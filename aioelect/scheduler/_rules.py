@@ -8,6 +8,7 @@ from aioelect.scheduler._record import Attempt, LastRun, Record
 from aioelect.scheduler._schedules import latest
 
 _REPEATS_AFTER_CRASHES = 3  # the job itself may be what kills its process
+_SUSPECT_AFTER_CRASHES = 2
 _MAX_DOUBLINGS = 6
 _MAX_ERROR_LENGTH = 500
 
@@ -56,6 +57,11 @@ def seconds_until_due(job: Job, record: Record, now: datetime) -> float:
     if record.requested and not record.attempt:  # whatever the requester's clock said
         return 0.0
     return (record.next_start(job.schedule.after(record.cursor)) - now).total_seconds()
+
+
+def is_suspect(record: Record) -> bool:
+    """Return whether the unfinished run has crashed so often that the job may be the cause."""
+    return record.attempt is not None and record.attempt.crashes >= _SUSPECT_AFTER_CRASHES
 
 
 def begin(job: Job, record: Record, now: datetime, identity: str, token: int | None) -> Record:

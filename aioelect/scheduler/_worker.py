@@ -5,7 +5,6 @@ Every instance does this. Those that get the lock after the first one find in th
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -32,12 +31,19 @@ _MAX_SKEW = 60.0  # between the clocks of two instances, before we warn
 
 
 class Worker:
-    """Runs a job whenever it is due, until `stop()`. The job's lock and its record have the name in `settings`."""
+    """Runs a job whenever it is due, until `stop()`. The job's lock and its record have the name in `settings`.
 
-    def __init__(self, job: Job, settings: Settings, store: RecordStore, on_missing: Callable[[], None]) -> None:
+    The workers of an instance share `suspects`, and repeat only one such run at a time. Otherwise a job that kills its
+    process would use up the repeats of all that run beside it.
+    """
+
+    def __init__(
+        self, job: Job, settings: Settings, store: RecordStore, suspects: set[str], on_missing: Callable[[], None]
+    ) -> None:
         self._job = job
         self._settings = settings
         self._store = store
+        self._suspects = suspects
         self._on_missing = on_missing
         self._timeout = timing.request_timeout(settings.ttl)
         self._campaign = Campaign(settings, reached=True)
@@ -73,7 +79,9 @@ class Worker:
         left = _rules.seconds_until_due(self._job, record, now)
         if record.next_due > now:  # if that is by another schedule, we reclaim the record then
             left = min(left, (record.next_due - now).total_seconds())
-        if left > 0:
+        if self._must_give_way(record):
+            await self._alarm.sleep(self._settings.ttl)
+        elif left > 0:
             await self._alarm.sleep(min(left - _WAKE_EARLY, _MAX_SLEEP) if left > 2 * _WAKE_EARLY else left)
         elif term := await self._campaign.win():
             with self._campaign.leading(term):
@@ -87,13 +95,20 @@ class Worker:
                     await term.wait_ended()
                 task.result()
 
+    def _must_give_way(self, record: Record) -> bool:
+        return _rules.is_suspect(record) and bool(self._suspects - {self._job.name})
+
     # Under the lock
 
     async def _attempt(self, term: LockTerm) -> None:
-        with suppress(LeaseLost, NotHeld):  # the next holder finds the attempt unfinished, and repeats it
+        try:
             if attempt := await self._keep_trying(term, partial(self._begin, term)):
                 result = await self._job.call(term, attempt.due, attempt.number)
                 await self._end(term, attempt, result)
+        except (LeaseLost, NotHeld):
+            pass  # the next holder finds the attempt unfinished, and repeats it
+        finally:
+            self._suspects.discard(self._job.name)
 
     async def _begin(self, term: LockTerm) -> Attempt | None:
         """Record the attempt that is due, if there still is one."""
@@ -105,9 +120,14 @@ class Worker:
                 await term.renew()  # or is it we who have lost the lock?
                 error = LeaseLost(f"{attempt.identity} died or lost the lock during the run", name=term.name)
                 await self._end(term, attempt, Result("crashed", None, error))
-            elif self._campaign.stopped or _rules.seconds_until_due(self._job, record, now) > 0:
+                continue
+            if self._campaign.stopped or self._must_give_way(record):
                 break
-            elif await self._write(begun := _rules.begin(self._job, record, now, term.identity, term.granted.token)):
+            if _rules.seconds_until_due(self._job, record, now) > 0:
+                break
+            if _rules.is_suspect(record):
+                self._suspects.add(self._job.name)
+            if await self._write(begun := _rules.begin(self._job, record, now, term.identity, term.granted.token)):
                 return begun.attempt
         return None
 

@@ -25,10 +25,11 @@ class WorkerGroup:
         self._retry = Retry(settings, "record", persistent=True)
         self._alarm = Alarm()
         self._stopped = False
-        self._workers = {
-            job.name: Worker(job, replace(settings, name=record_name(settings.name, job.name)), store, self._recheck)
-            for job in jobs
-        }
+        self._workers: dict[str, Worker] = {}
+        suspects: set[str] = set()
+        for job in jobs:
+            its_settings = replace(settings, name=record_name(settings.name, job.name))
+            self._workers[job.name] = Worker(job, its_settings, store, suspects, self._recheck)
 
     def stop(self) -> None:
         """Let the jobs in hand finish, and begin no others."""

@@ -439,6 +439,22 @@ async def test_crashes_are_not_repeated_for_ever() -> None:
 
 
 @from_midnight
+async def test_a_job_that_kills_its_process_costs_no_other_job_its_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(5))
+    scheduler = shop.instance(schedule=1000)
+
+    @scheduler.job(1000)
+    async def killer() -> None:
+        await asyncio.sleep(1)
+        pause(16)
+
+    async with scheduler.running():
+        await asyncio.sleep(1200)
+    outcomes = {name: job.last_run and job.last_run.outcome for name, job in (await scheduler.status()).items()}
+    assert outcomes == {"work": "succeeded", "killer": "crashed"}
+
+
+@from_midnight
 async def test_a_stale_holder_cannot_write() -> None:
     shop = Shop(lambda run: asyncio.sleep(3 if run.attempt == 1 else 20))
     first = Faults(shop.store)
