@@ -84,8 +84,13 @@ async def test_bad_command(shell: Shell, tmp_path: Path) -> None:
     await shell.call("run", "job", "--", "./broken", code=126)
 
 
-async def test_forgotten_name(shell: Shell) -> None:
-    assert "name is missing" in (await shell.call("run", "--", "nice", "true", code=64)).err
+@pytest.mark.parametrize("line", ["-- nice true", "job --", "job du -h", "job echo -v", "job echo -- file"])
+async def test_name_and_dashes_are_required(shell: Shell, line: str) -> None:
+    assert "NAME -- COMMAND" in (await shell.call("run", *line.split(), code=64)).err
+
+
+async def test_command_keeps_its_arguments(shell: Shell) -> None:
+    assert (await shell.call("run", "job", "--", "echo", "-v", "--", "-h")).out == "-v -- -h\n"
 
 
 async def test_min_hold_turns_the_next_away(shell: Shell) -> None:

@@ -5,7 +5,6 @@ import logging
 import os
 import shutil
 import signal
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,7 @@ from aioelect.cli.run.supervisor import forwarded_signals
 from aioelect.stores import Store
 
 
-@click.command()
+@click.command(context_settings={"allow_interspersed_args": False})  # the command's options are not ours
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
 @click.option("--ttl", type=duration, default="15s", help="How long the lock outlives a crash.")
@@ -58,8 +57,9 @@ async def run(
     If the lock is lost, or was not renewed for 0.8 ttl, the command gets SIGTERM, and SIGKILL 0.1 ttl later. The exit
     code is then 76.
     """
-    if "--" in sys.argv and len(sys.argv[sys.argv.index("--") + 1 :]) > len(command):
-        raise click.UsageError("The name is missing: aioelect run NAME -- COMMAND...")
+    dashes, *command = command
+    if dashes != "--" or not command:
+        raise click.UsageError("Write it in this order: aioelect run [OPTIONS] NAME -- COMMAND...")
     if shutil.which(command[0]) is None:
         return _cannot_run(command[0])
     if verbose:
