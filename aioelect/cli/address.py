@@ -1,5 +1,6 @@
 """From a URL to a store."""
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, cast
@@ -17,6 +18,7 @@ DEFAULT_PREFIX = "aioelect"
 
 _REDIS_SCHEMES = ("redis", "rediss", "unix", "redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
 _SENTINEL_PORT = 26379
+_ETCD_PORT = 2379
 
 
 @asynccontextmanager
@@ -69,7 +71,8 @@ def _other_store(url: str, prefix: str) -> stores.Store:
 def _etcd_store(scheme: str, place: str, prefix: str) -> stores.Store:
     login, _, hosts = place.rpartition("@")
     user, _, password = map(unquote, login.partition(":"))
-    urls = [f"{scheme}://{host}" for host in hosts.split(",")]
+    members = [host if re.search(r":\d+$", host) else f"{host}:{_ETCD_PORT}" for host in hosts.rstrip("/").split(",")]
+    urls = [f"{scheme}://{member}" for member in members]
     return stores.EtcdStore(urls, user=user or None, password=password or None, prefix=prefix)
 
 

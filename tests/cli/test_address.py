@@ -40,6 +40,11 @@ async def test_etcd(shell: Shell, etcd: Etcd, name: str) -> None:
     await check_commands(shell, "etcd://" + ",".join(url.removeprefix("http://") for url in etcd.urls), name)
 
 
+async def test_default_port_of_etcd() -> None:
+    async with open_store("etcd://a,b:7,[::1]/") as store:
+        assert "http://a:2379 http://b:7 http://[::1]:2379" in repr(store)
+
+
 @pytest.mark.timeout(180)
 async def test_kubernetes(shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
