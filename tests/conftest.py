@@ -18,7 +18,6 @@ from redis.asyncio import Redis
 from support import soak
 from support.commands import Shell
 from support.etcd import Etcd
-from support.faketime import WrongClock
 from support.kubernetes import ApiServer, Kubernetes
 from support.postgres import Postgres, database
 from support.programs import REDIS_VERSIONS
@@ -32,14 +31,11 @@ FULL_FIXTURES = {
     "cluster",
     "kubernetes",
     "make_etcd",
-    "make_postgres",
     "own_kubernetes",
     "sentinel",
     "shared_cluster",
     "shared_etcd",
     "shared_postgres",
-    "shared_sentinel",
-    "wrong_clock",
 }
 
 hypothesis.settings.register_profile(
@@ -143,13 +139,6 @@ def sentinel(server_version: str | None) -> Iterator[SentinelGroup]:
         yield group
 
 
-@pytest.fixture(scope="session")
-def shared_sentinel() -> Iterator[SentinelGroup]:
-    """The same, for tests that do it no harm."""
-    with SentinelGroup(None) as group:
-        yield group
-
-
 @pytest.fixture
 def cluster(server_version: str | None) -> Iterator[Cluster]:
     """Three masters and a replica, for this test only."""
@@ -204,13 +193,6 @@ def postgres(shared_postgres: Postgres) -> Iterator[str]:
         yield url
 
 
-@pytest.fixture
-def make_postgres() -> Iterator[Callable[..., Postgres]]:
-    """Start PostgreSQL servers for this test, with the arguments of `Postgres`."""
-    with ExitStack() as stack:
-        yield lambda **settings: stack.enter_context(Postgres(**settings))
-
-
 @pytest.fixture(scope="session")
 def shared_etcd() -> Iterator[Etcd]:
     """The server behind `etcd`."""
@@ -251,13 +233,6 @@ def own_kubernetes() -> Iterator[Kubernetes]:
     """A namespace on an API server that the test may kill."""
     with ApiServer() as server:
         yield Kubernetes(server)
-
-
-@pytest.fixture
-def wrong_clock() -> Iterator[WrongClock]:
-    """A wall clock to step, for servers and children that are started with its `environment`."""
-    with closing(WrongClock()) as clock:
-        yield clock
 
 
 @pytest.fixture(scope="session")

@@ -396,24 +396,3 @@ class Proxy:
         self.open.set()
         if self._listener is None:
             self._listen()
-
-
-class ThreadedProxy:
-    """The same proxy with a loop and thread of its own: for tests that block their loop, or have none."""
-
-    def __init__(self, upstream: Upstream | Path, *, tls: ssl.SSLContext | None = None, raw: bool = False):
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
-        self._proxy = Proxy(upstream, tls=tls, raw=raw)
-
-    def __enter__(self) -> Proxy:
-        self._thread.start()
-        return asyncio.run_coroutine_threadsafe(self._proxy.__aenter__(), self._loop).result(5)
-
-    def __exit__(self, *exc_info: object) -> None:
-        try:
-            asyncio.run_coroutine_threadsafe(self._proxy.__aexit__(), self._loop).result(5)
-        finally:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join(5)
-            self._loop.close()
