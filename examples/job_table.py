@@ -1,6 +1,6 @@
 """The leader looks for due jobs in a table every 5 s. It claims each job in the database, and then runs it.
 
-    python examples/scheduler.py [jobs.db]
+    python examples/job_table.py [jobs.db]
 
 Start it in three terminals, and stop the leader. After Ctrl-C or SIGTERM it finishes its job, and another instance
 takes over at once. After `kill -9` that takes up to one ttl, and the new leader repeats the interrupted job, since it

@@ -1,4 +1,4 @@
-"""examples/scheduler.py."""
+"""examples/job_table.py."""
 
 import sqlite3
 from contextlib import closing
@@ -13,7 +13,7 @@ from support.wait import eventually
 @pytest.mark.full
 @pytest.mark.timeout(120)
 async def test_each_job_is_done_once(shell: Shell, tmp_path: Path) -> None:
-    instances = [shell.example("scheduler.py", TTL="8", EVERY="2") for _ in range(3)]
+    instances = [shell.example("job_table.py", TTL="8", EVERY="2") for _ in range(3)]
     for instance in instances:
         await instance.says("campaigns")
     first = await eventually(lambda: next((one for one in instances if "runs job" in one.out), None), PATIENCE)
