@@ -27,6 +27,7 @@ theme:
 nav:
   - Overview: README.md
   - docs/getting-started.md
+  - examples/README.md
   - Guides:
       - docs/guides/locks.md
       - docs/guides/elections.md

@@ -1,7 +1,7 @@
 """The site has the layout of the repository, so that a link between two files works on a forge and on the site.
 
-A hook of mkdocs. The pages are those in PAGES and docs/. Every other file or folder that one
-of them links to becomes a page as well, which shows it.
+A hook of mkdocs. The pages are those in PAGES and docs/. Every other file that one of them links to becomes a page as
+well, which shows it.
 """
 
 import re
@@ -12,13 +12,21 @@ from mkdocs.structure.files import File, Files, InclusionLevel
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md", "tests/README.md", "benchmarks/results.md"]
+PAGES = [
+    "README.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "SECURITY.md",
+    "examples/README.md",
+    "tests/README.md",
+    "benchmarks/results.md",
+]
 LINK = re.compile(r"(\]\(|^\[[^\]]+\]: )(?!https?:)([^)#\s]+)(#[^)\s]+)?", re.MULTILINE)
 """A link within the repository: what stands before its path, the path, and the place in the file."""
 
 
 def target(page: str, link: str) -> str | None:
-    """The file or folder that a page links to, by its path in the repository; None if that is a page."""
+    """The file that a page links to, by its path in the repository; None if that is a page."""
     path = (ROOT / page).parent.joinpath(link).resolve()
     if not path.exists() or path.suffix == ".md":
         return None
@@ -26,10 +34,8 @@ def target(page: str, link: str) -> str | None:
 
 
 def shown(name: str) -> str:
-    """A page that shows a file, or what lies in a folder."""
+    """A page that shows a file."""
     path = ROOT / name
-    if path.is_dir():
-        return f"# {name}/\n\n" + "\n".join(f"- `{file.name}`" for file in sorted(path.glob("*.*")))
     return f"---\nsearch: {{exclude: true}}\n---\n# {name}\n\n````{path.suffix[1:]}\n{path.read_text()}\n````\n"
 
 
