@@ -15,6 +15,7 @@ from aioelect import (
     LeaderChanged,
     LeaseLost,
     NotHeld,
+    Partitions,
     StaleToken,
     StoreRejected,
     Term,
@@ -173,6 +174,35 @@ async def test_work_with_a_yield(elector: Elector, faults: Faults, end: str) -> 
     elector.stop()
     await asyncio.wait({task})
     assert stopped.get_nowait() is (end != "loss")
+
+
+@pytest.mark.parametrize("kind", ["elector", "partitions"])
+@virtual_time
+async def test_cancelled_running_lets_the_work_clean_up(elector: Elector, faults: Faults, kind: str) -> None:
+    cleaned_up = []
+
+    async def work(_: object) -> AsyncIterator[None]:
+        yield
+        await asyncio.sleep(2)
+        cleaned_up.append(True)
+
+    runner = elector if kind == "elector" else Partitions(faults, "a", count=1)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), runner.running(work):
+            await forever()
+    assert cleaned_up
+
+
+@virtual_time
+async def test_cancelled_running_ends_though_a_driver_swallows_it(store: MemoryStore) -> None:
+    async def tokens(_: str) -> int:
+        await ignore_cancellation(2)
+        return 1
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), Elector(store, "a", tokens=tokens).running(forever):
+            await forever()
+    assert not await is_held(store)
 
 
 @pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError])

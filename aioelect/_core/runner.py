@@ -4,9 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 
+from aioelect._core.cancel import Canceller
 from aioelect._core.log import logger
 from aioelect._core.tasks import join, spawn
 from aioelect.errors import ConfigurationError, StoreError
+
+_GRACE = 1.0  # if a driver swallows the activity's cancellation, it is repeated after this; the work sees only one
 
 
 class Runner:
@@ -64,9 +67,10 @@ class Runner:
         """Stop the background activity and wait for it. `error` is what the caller's block has raised."""
         assert self._task is not None
         task, self._task = self._task, None
-        self._stop()
-        if not isinstance(error, Exception | None):
-            task.cancel()
+        if isinstance(error, Exception | None):
+            self._stop()
+        else:  # without `stop`, or the work would begin its clean-up just before the cancellation hits it
+            Canceller(task).start(_GRACE)
         await join(task, on_cancel=task.cancel)
         # A store's refusal was logged when it happened, and should not fail the application's shutdown.
         if error is None and self.error and not isinstance(self.error, StoreError):
