@@ -321,7 +321,8 @@ class _Events(AsyncIterator[TermStarted | TermEnded | LeaderChanged]):
     async def __anext__(self) -> TermStarted | TermEnded | LeaderChanged:
         while True:
             term = self._feed.campaign.term
-            if self._term and self._term is not term:
+            # After a loss, don't wait for the release: while it gets no answer, another instance may begin to lead.
+            if self._term and (self._term is not term or (self._term.loss and self._term.is_over)):
                 ended, self._term = self._term, None
                 return TermEnded(ended, ended.end_reason)
             if term and not self._term and not term.stopping:

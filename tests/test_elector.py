@@ -306,6 +306,19 @@ async def test_events(elector: Elector, faults: Faults) -> None:
 
 
 @virtual_time
+async def test_lost_term_ends_before_the_takeover(faults: Faults) -> None:
+    elapsed = stopwatch()
+    async with Elector(faults, "a", ttl=3) as elector:
+        async for change in elector:
+            if isinstance(change, TermStarted):
+                change.term.start_soon(ignore_cancellation, 2.6)
+                faults.partition()
+            elif isinstance(change, TermEnded):
+                break
+        assert elapsed() == 2.6  # after its work, but without the 2 s in which the release gets no answer
+
+
+@virtual_time
 async def test_observe(elector: Elector, faults: Faults, store: MemoryStore) -> None:
     leaders, leader = elector.observe(), Leader("pod-2", 1, {"url": "x"})
     assert await anext(leaders) is None

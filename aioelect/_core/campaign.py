@@ -91,6 +91,7 @@ class Campaign:
     def leading(self, term: LockTerm) -> Iterator[None]:
         """Show a term as the present one."""
         self.term = term
+        term.call_when_over(self.changed.notify)
         self.changed.notify()
         try:
             yield

@@ -64,6 +64,7 @@ class LockTerm(Term):
         self._changed = Signal()
         self._ending: asyncio.Event | None = None  # made when the end begins, and set when it is complete
         self._over = False
+        self._on_over: Callable[[], None] | None = None
         self._renewal: asyncio.Handle | asyncio.Task[None] | None = None
         self._schedule_renewal()
         self._deadline = self._loop.call_later(self.remaining(), self._on_deadline)
@@ -247,6 +248,15 @@ class LockTerm(Term):
         """Why the term has ended, once it has."""
         return self.loss.reason if self.loss else "released"
 
+    @property
+    def is_over(self) -> bool:
+        """Whether its work has ended. The release may still be under way."""
+        return self._over
+
+    def call_when_over(self, callback: Callable[[], None]) -> None:
+        """Set the one function to call when `is_over` turns true."""
+        self._on_over = callback
+
     async def wait_stopping(self, timeout: float | None = None) -> bool:
         """Wait until the term is `stopping`, for at most `timeout` seconds. Return whether it is."""
         return await self._changed.wait_until(lambda: self.stopping, timeout)
@@ -314,6 +324,8 @@ class LockTerm(Term):
         self.stop_renewing()
         self._deadline.cancel()
         self._changed.notify()
+        if self._on_over:
+            self._on_over()
 
         held = clock.now() - self._began
         again = self._queue.leave(self.claim.waiter, held=True)  # the next task's request travels right behind ours
