@@ -161,14 +161,14 @@ class _Membership:
         self._assign([])
 
     async def run(self) -> None:
+        # In a task of its own, so that a cancellation reaches the consumers before our member lock is released.
+        alive = spawn(self._alive.run(self._follow_group, forever=False))
         try:
-            await self._alive.run(self._follow_group, forever=False)
-        except asyncio.CancelledError:
-            self._cancel_consumers()
-            raise
+            await join(alive, on_cancel=self._cancel)
         finally:
             self.stop()
-            await join(spawn(self._leave()), on_cancel=self._cancel_consumers)
+            await join(spawn(self._leave()), on_cancel=self._cancel)
+        alive.result()
         if self._error:
             raise self._error
 
@@ -235,9 +235,10 @@ class _Membership:
             del self._campaigns[number]
             self._alarm.ring_within(0)  # it may have been assigned to us again meanwhile
 
-    def _cancel_consumers(self) -> None:
+    def _cancel(self) -> None:
         for task in self._tasks:
             task.cancel()
+        self.stop()  # only now, or a consumer would begin its clean-up just before the cancellation hits it
 
     def _lock_name(self, key: str) -> str:
         return f"{self._settings.name}:member:{key}"

@@ -97,6 +97,20 @@ async def test_stuck_member_leaves_the_group() -> None:
 
 
 @virtual_time
+async def test_cancellation_waits_for_no_silent_store() -> None:
+    group = Group()
+    task = asyncio.create_task(Partitions(faults := Faults(group.store), "a", count=2).run(group.consume))
+    await asyncio.sleep(1)
+    assert group.busy
+    faults.partition()
+    task.cancel()
+    await asyncio.sleep(0.1)
+    assert not group.busy
+    await asyncio.wait({task})
+    assert task.cancelled()
+
+
+@virtual_time
 async def test_sync_consumer() -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
