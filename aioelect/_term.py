@@ -74,6 +74,7 @@ class Term(Protocol):
         """Cancel and await the tasks of `start_soon()`, wait for `to_thread()`, then release. Safe to repeat.
 
         The store gets 2 s to answer; after that, the lock is left to expire. A cancellation is raised only afterwards.
+        Don't call this in a task that the work waits for, such as a `TaskGroup` child: each would wait for the other.
 
         Returns:
             False if the lock had been lost.
