@@ -96,7 +96,8 @@ async def test_command_keeps_its_arguments(shell: Shell) -> None:
 async def test_min_hold_turns_the_next_away(shell: Shell) -> None:
     await shell.call("run", "--ttl=5m", "--min-hold=4m", "job", "--", "true")
     assert not (await shell.call("run", "--wait=0", "job", "--", "echo", "ran", code=75)).out
-    assert not (await shell.call("run", "--wait=0", "--conflict-exit-code=0", "job", "--", "echo", "ran")).out
+    expected = await shell.call("run", "--wait=0", "--conflict-exit-code=0", "job", "--", "echo", "ran")
+    assert not (expected.out or expected.err)
 
 
 async def test_permits(shell: Shell, redis: Redis) -> None:

@@ -76,7 +76,8 @@ async def run(
             async with lock as term:
                 return await child.run(term)
         except NotAcquired as error:
-            warn(f"{name!r} is held by {error.holder or 'somebody else'}: try again later, or pass a longer --wait")
+            if conflict_exit_code:  # otherwise it is expected, and cron would mail the message
+                warn(f"{name!r} is held by {error.holder or 'somebody else'}: try again later, or pass a longer --wait")
             return conflict_exit_code
         except LeaseLost:
             pass  # the log has said why
