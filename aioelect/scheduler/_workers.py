@@ -46,9 +46,9 @@ class WorkerGroup:
         index.add_done_callback(lambda _: self.stop())
 
         def cancel() -> None:
-            self.stop()  # on Python 3.11, a driver may swallow the cancellation
             for task in (index, *tasks):
                 task.cancel()
+            self.stop()  # a driver may swallow the cancellation; not sooner, or that would hit a job's clean-up
 
         await join(everything, on_cancel=cancel)
         for task in (index, *tasks):

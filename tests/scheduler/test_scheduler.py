@@ -387,6 +387,24 @@ async def test_a_shutdown_that_cancels_all_tasks_records_the_outcome(finishes: b
 
 
 @from_midnight
+async def test_a_cancelled_scheduler_lets_its_jobs_clean_up() -> None:
+    cleaned_up = []
+
+    async def body(run: Run) -> None:
+        try:
+            async for _ in run.term.every(10):
+                pass
+        finally:
+            await asyncio.sleep(2)
+            cleaned_up.append(True)
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(101):
+            await Shop(body).instance().run()
+    assert cleaned_up
+
+
+@from_midnight
 async def test_a_shutdown_does_not_wait_for_a_dead_store() -> None:
     shop = Shop()
     faults = Faults(shop.store)
