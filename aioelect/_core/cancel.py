@@ -21,11 +21,17 @@ class Canceller:
         self._next: asyncio.Handle | None = None
         self._next_at = -math.inf
 
-    def start(self, grace: float) -> None:
-        """Cancel the task. A later call can only shorten the grace, which then counts from that call."""
+    def start(self, grace: float, patience: float = 0.0) -> None:
+        """Cancel the task. A later call can only shorten the grace, which then counts from that call.
+
+        If somebody else has cancelled the task already, as the end of `asyncio.run()` does, its clean-up is under way.
+        Then we begin only after `patience` seconds.
+        """
         loop = self.task.get_loop()
         self._grace = min(self._grace, grace)
-        if self._next is None:
+        if self._next is None and patience and self.task.cancelling() > self._requests_before:
+            self._cancel_in(patience)
+        elif self._next is None:
             # Not at once: the task may be the caller, and may leave its block before it awaits again.
             self._next = loop.call_soon(self._cancel)
         elif loop.time() + grace < self._next_at:

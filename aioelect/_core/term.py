@@ -335,7 +335,8 @@ class LockTerm(Term):
         settings.emit(events.Ended(self.name, settings.kind, self, held, self.end_reason, already_lost=not found))
 
     def _cancel_work(self) -> None:
-        self._work.cancel(timing.grace(self.claim.ttl, lost=self.loss is not None))
+        ttl, lost = self.claim.ttl, self.loss is not None
+        self._work.cancel(timing.grace(ttl, lost=lost), timing.patience(ttl, lost=lost))
 
     def _check_loop(self) -> None:
         with suppress(RuntimeError):  # no loop is running

@@ -47,6 +47,14 @@ def grace(ttl: float, *, lost: bool) -> float:
     return min(ttl / 10, 1.0) if lost else ttl / 3
 
 
+def patience(ttl: float, *, lost: bool) -> float:
+    """How long to leave work alone that somebody else has cancelled.
+
+    It is short, and none after a loss: before Python 3.13, a task can seem cancelled when it isn't (gh-116720).
+    """
+    return 0.0 if lost else min(ttl / 10, 1.0)
+
+
 def resign_pause(ttl: float) -> float:
     """How long an elector that has resigned lets the others go first."""
     return min(ttl / 3, 5.0)

@@ -54,12 +54,12 @@ class Work:
         """Return False if the task would wait for itself, or take the lock from another task's block."""
         return task not in self._tasks and (self._block is None or self._block.task is task or self._block.task.done())
 
-    def cancel(self, grace: float) -> None:
-        """Cancel the block and the tasks once, and repeatedly after `grace` seconds."""
+    def cancel(self, grace: float, patience: float) -> None:
+        """Cancel the block and the tasks once, and repeatedly after `grace` seconds. See `Canceller.start`."""
         self.cancelled = True
         for canceller in (self._block, *self._tasks.values()):
             if canceller:
-                canceller.start(grace)
+                canceller.start(grace, patience)
         self._changed.notify()
 
     async def finish(self, timeout: float) -> None:

@@ -86,6 +86,18 @@ async def test_shutdown_aborts_the_statement(redis: Redis, postgres: str, name: 
     assert execute(postgres, "SELECT writer FROM t") == [("new",)]
 
 
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+async def test_cancelling_all_tasks_aborts_the_statement(redis: Redis, postgres: str, name: str, driver: str) -> None:
+    async with sqlalchemy(driver, postgres, "AUTOCOMMIT") as run:
+        before, elector = asyncio.all_tasks(), Elector(redis, name, ttl=60)
+        leader = asyncio.create_task(elector.run(lambda _: run("UPDATE t SET writer = 'old' FROM pg_sleep(300)")))
+        await eventually(lambda: query_is_running(postgres), timeout=20)
+        for task in asyncio.all_tasks() - before:  # as asyncio.run() does at its end
+            task.cancel()
+        await asyncio.wait({leader})
+        await eventually(lambda: not query_is_running(postgres), timeout=20)
+
+
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_loss_rolls_back(redis: Redis, postgres: str, name: str, client: str) -> None:
     async def delete_lock(term: Term) -> None:
