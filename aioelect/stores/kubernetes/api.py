@@ -27,8 +27,9 @@ class _Session:
         self.login = spawn(self._log_in(namespace)) if user and user.exec else None  # None once it is over
 
     async def aclose(self) -> None:
-        while self.login and self.login.cancel():  # anyio can swallow a cancellation while it connects
-            await asyncio.wait({self.login}, timeout=0.1)
+        if self.login:
+            self.login.cancel()
+            await asyncio.wait({self.login})
         await self.client.aclose()
 
     async def _log_in(self, namespace: str | None) -> None:

@@ -42,8 +42,8 @@ class Watch:
 
     async def aclose(self) -> None:
         """Stop watching."""
-        while self._task.cancel():  # anyio can swallow a cancellation while it connects
-            await asyncio.wait({self._task}, timeout=0.1)
+        self._task.cancel()
+        await asyncio.wait({self._task})
 
     async def _run(self) -> None:
         warned = False

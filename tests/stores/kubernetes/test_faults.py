@@ -159,6 +159,18 @@ async def test_frozen_server(kubernetes: Kubernetes, store: KubernetesStore) -> 
         assert new.token > old.token
 
 
+async def test_cancelled_while_connecting(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    """Timeouts rest on this, too."""
+    kubernetes.server.pause()
+    for turns in range(30):
+        request = asyncio.create_task(store.holder("a", timeout=100))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        request.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await request
+
+
 @pytest.mark.timeout(240)
 async def test_restart_and_outdated_watch(own_kubernetes: Kubernetes, claim: Claim) -> None:
     network, hints = Network(own_kubernetes), list[float]()
