@@ -4,7 +4,7 @@ import asyncio
 import re
 import secrets
 import traceback
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import asyncpg
@@ -78,6 +78,21 @@ async def test_wrong_address(shared_postgres: Postgres, address: str, error: typ
     with pytest.raises(error) as caught:
         await take(store, new_claim())
     assert "hunter2" not in "".join(traceback.format_exception(caught.value)) + repr(store)
+
+
+async def test_password_function_fails(make_postgres: Callable[..., Postgres]) -> None:
+    def password() -> str:
+        raise RuntimeError("no token for hunter2")
+
+    server = make_postgres()
+    rules = server.folder / "data" / "pg_hba.conf"
+    rules.write_text(f"host all app 127.0.0.1/32 password\n{rules.read_text()}")
+    server.stop()
+    server.start()
+    store = PostgresStore(server.url, user="app", password=password)
+    with pytest.raises(StoreUnavailable, match="RuntimeError") as caught:
+        await take(store, new_claim())
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
 
 
 async def test_many_create_the_schema_at_once(postgres: str) -> None:

@@ -43,6 +43,10 @@ def translated() -> Iterator[None]:
         raise StoreRejected(message, reason="configuration") from None
     except (asyncpg.InterfaceError, asyncpg.InternalClientError):
         raise StoreUnavailable("the connection to PostgreSQL was closed", reason="connection") from None
+    except StoreError:
+        raise
+    except Exception as error:  # noqa: BLE001 - a function given as `password=` may raise anything, and quote a secret
+        raise StoreUnavailable(f"no connection to PostgreSQL: {type(error).__name__}", reason="connection") from None
 
 
 def _from_server(state: str, text: str) -> StoreError:
