@@ -21,16 +21,18 @@ _LOGIN_TIMEOUT = 60.0
 class _Session:
     """A client and its login. An exec plugin may be slower than any request's timeout, so it runs in a task."""
 
-    def __init__(self, client: AsyncClient, namespace: str | None) -> None:
-        self.client = client
-        user = client.config.user
+    def __init__(self, source: AsyncClient | Callable[[], AsyncClient], namespace: str | None) -> None:
+        self.client = source if isinstance(source, AsyncClient) else source()
+        self._borrowed = self.client is source
+        user = self.client.config.user
         self.login = spawn(self._log_in(namespace)) if user and user.exec else None  # None once it is over
 
     async def aclose(self) -> None:
         if self.login:
             self.login.cancel()
             await asyncio.wait({self.login})
-        await self.client.aclose()
+        if not self._borrowed:
+            await self.client.aclose()
 
     async def _log_in(self, namespace: str | None) -> None:
         # Any request makes lightkube run the plugin and keep the token. The next one will report what is wrong.
@@ -43,8 +45,8 @@ class _Session:
 class Api:
     """The Leases of one namespace."""
 
-    def __init__(self, make_client: Callable[[], AsyncClient], namespace: str | None) -> None:
-        self._make_client = make_client
+    def __init__(self, source: AsyncClient | Callable[[], AsyncClient], namespace: str | None) -> None:
+        self._source = source
         self._namespace = namespace
         self._sessions = PerLoop(self._configure, _Session.aclose, idle=60)  # a new one may have to log in again
 
@@ -102,7 +104,7 @@ class Api:
 
     def _configure(self) -> _Session:
         try:
-            return _Session(self._make_client(), self._namespace)
+            return _Session(self._source, self._namespace)
         except Exception as error:  # noqa: BLE001 - a parser's message may quote a token
             detail = error if isinstance(error, (ConfigError, OSError)) else type(error).__name__
             message = f"can't configure a Kubernetes client ({detail}): run in a pod, or set KUBECONFIG to a valid file"

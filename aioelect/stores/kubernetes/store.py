@@ -27,8 +27,9 @@ class KubernetesStore:
     The account needs the verbs get, create, update and watch on Leases. The ttl must be at least 1 s.
 
     Args:
-        make_client: returns a new `lightkube.AsyncClient`. The store makes one for each event loop and after each
-            timeout, and closes it. The default uses the pod's service account, KUBECONFIG or ~/.kube/config.
+        client: a function that returns a new `lightkube.AsyncClient`. The store calls it for each event loop and after
+            each timeout, and closes what it gets. Or a client of yours, which the store uses as it is and never closes.
+            The default uses the pod's service account, KUBECONFIG or ~/.kube/config.
         namespace: where the Leases are. Default: that of the pod, or of the kubeconfig's context.
 
     Raises:
@@ -39,12 +40,14 @@ class KubernetesStore:
         >>> elector = Elector(KubernetesStore(), "scheduler")
     """
 
-    def __init__(self, make_client: Callable[[], AsyncClient] = AsyncClient, *, namespace: str | None = None) -> None:
-        if not callable(make_client):
-            raise checks.refuse("make_client", type(make_client), "a function, like lambda: AsyncClient(config)")
+    def __init__(
+        self, client: AsyncClient | Callable[[], AsyncClient] = AsyncClient, *, namespace: str | None = None
+    ) -> None:
+        if not (isinstance(client, AsyncClient) or callable(client)):
+            raise checks.refuse("client", type(client), "a lightkube.AsyncClient, or lambda: AsyncClient(config)")
         if namespace is not None and not re.fullmatch("[-a-z0-9]{1,63}", checks.text("namespace", namespace)):
             raise checks.refuse("namespace", namespace, "at most 63 lowercase letters, digits and hyphens")
-        self._api = Api(make_client, namespace)
+        self._api = Api(client, namespace)
         self._expiry = Expiry()
         self._watches = PerLoop(lambda: Watch(self._api, self._expiry), Watch.aclose)
         self._tenures: dict[Claim, Tenure] = {}

@@ -63,6 +63,14 @@ def test_kubeconfig_in_successive_loops(kubernetes: Kubernetes, monkeypatch: pyt
     assert asyncio.run(token()) < asyncio.run(token())
 
 
+async def test_own_client_stays_open(kubernetes: Kubernetes) -> None:
+    async with aclosing(kubernetes.client()) as client:
+        store = KubernetesStore(client)
+        for _ in range(2):
+            async with aclosing(store), FencedLock(store, "a", ttl=100) as term:
+                await term.renew()
+
+
 async def test_pod_with_rotated_token(kubernetes: Kubernetes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(kubernetes.server.port))
