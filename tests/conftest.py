@@ -31,6 +31,7 @@ FULL_FIXTURES = {
     "cluster",
     "kubernetes",
     "make_etcd",
+    "make_postgres",
     "own_kubernetes",
     "sentinel",
     "shared_cluster",
@@ -191,6 +192,13 @@ def postgres(shared_postgres: Postgres) -> Iterator[str]:
     """The URL of a new PostgreSQL database."""
     with database(shared_postgres.url) as url:
         yield url
+
+
+@pytest.fixture
+def make_postgres() -> Iterator[Callable[..., Postgres]]:
+    """Start PostgreSQL servers for this test, with the arguments of `Postgres`."""
+    with ExitStack() as stack:
+        yield lambda **settings: stack.enter_context(Postgres(**settings))
 
 
 @pytest.fixture(scope="session")
