@@ -69,5 +69,5 @@ class PostgresGuard(Generic[S]):
         session: S
         with self._target() if callable(self._target) else nullcontext(self._target) as session:
             self._driver.end_reading(session)
-            with session.begin():
+            with self._driver.refusing_detached(session), session.begin():
                 yield session

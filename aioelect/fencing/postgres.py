@@ -82,6 +82,7 @@ class PostgresGuard(Generic[T]):
             LeaseLost, NotHeld: the term is over. This is checked before the block and before the commit.
             TransactionTimeout: the transaction took longer than `timeout`.
             ConfigurationError: there is no fence table, or the connection is in a transaction or in AUTOCOMMIT.
+                Also if the block adds an object that an earlier session has loaded.
         """
         fence = Fence(self._table, term, resource, timeout)
         with fence.explaining_errors():

@@ -105,6 +105,19 @@ async def test_lazy_relationships_stay_loaded(sessions: Sessions, expire_on_comm
             assert len(item.order.items) == 2
 
 
+async def test_objects_of_earlier_sessions_are_refused(sessions: Sessions, engine: Engine) -> None:
+    with Session(engine) as earlier:
+        order = earlier.get_one(Order, 1)
+    with pytest.raises(ConfigurationError, match="Order was loaded outside"):
+        async with PostgresGuard(sessions).transaction(1, resource="order:1") as session:
+            session.add(order)
+    with Session(engine) as own:
+        guard = blocking.PostgresGuard(own)
+        with pytest.raises(ConfigurationError, match="Order was"), guard.transaction(1, resource="order:1"):
+            own.add(order)
+        own.add(order)  # outside the guard, the session is as before
+
+
 async def test_sessionmaker_of_async_sessions(async_engine: AsyncEngine, engine: Engine) -> None:
     sessions: Sessions = sessionmaker(async_engine, class_=AsyncSession)  # type: ignore[call-overload]
     async with PostgresGuard(sessions).transaction(1, resource="order:1") as session:

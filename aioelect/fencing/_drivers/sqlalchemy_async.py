@@ -1,7 +1,7 @@
 """SQLAlchemy's asyncio classes, which wrap the sync ones."""
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import sessionmaker
@@ -40,11 +40,13 @@ class _Link(Link):
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
-        if isinstance(self._handle, AsyncSession):  # first, since a commit may expire everything
-            self._loaded = sync.loaded_attributes(self._handle.sync_session)
-        await self._handle.run_sync(sync.end_reading)
-        async with self._handle.begin():
-            yield
+        with ExitStack() as stack:
+            if isinstance(self._handle, AsyncSession):  # first, since a commit may expire everything
+                self._loaded = sync.loaded_attributes(self._handle.sync_session)
+                stack.enter_context(sync.refusing_detached(self._handle.sync_session))
+            await self._handle.run_sync(sync.end_reading)
+            async with self._handle.begin():
+                yield
 
     async def fetch(self, sql: str, parameters: Sequence[object]) -> list[int]:
         return await self._handle.run_sync(sync.fetch, sql, parameters)

@@ -1,8 +1,9 @@
 """The steps of a guarded transaction in SQLAlchemy, for both the async and the blocking guard."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, SessionTransactionOrigin
 from sqlalchemy.orm.attributes import instance_state
 
@@ -42,6 +43,25 @@ def prepare(handle: Session | Connection) -> None:
         raise ConfigurationError(message, reason="autocommit")
     if isinstance(handle, Session):
         handle.expire_all()
+
+
+@contextmanager
+def refusing_detached(session: Session) -> Iterator[None]:
+    """Keep out the objects of earlier sessions. Even `session.get()` would return them with their old values."""
+
+    def refuse(_: Session, instance: object) -> None:
+        if instance_state(instance).has_identity:
+            message = (
+                f"this {type(instance).__name__} was loaded outside the guarded transaction, so it may be out of date: "
+                "load it again with session.get(), or use only its id"
+            )
+            raise ConfigurationError(message, reason="detached")
+
+    event.listen(session, "before_attach", refuse)
+    try:
+        yield
+    finally:
+        event.remove(session, "before_attach", refuse)
 
 
 def loaded_attributes(session: Session) -> Loaded:
