@@ -125,6 +125,13 @@ async def test_sessionmaker_of_async_sessions(async_engine: AsyncEngine, engine:
     assert paid(engine) == 1
 
 
+async def test_sessions_without_autobegin(async_engine: AsyncEngine, engine: Engine) -> None:
+    guard = PostgresGuard(async_sessionmaker(async_engine, autobegin=False))
+    async with guard.transaction(1, resource="order:1") as session:
+        (await session.get_one(Order, 1)).paid = 1
+    assert paid(engine) == 1
+
+
 async def test_deleted_objects_are_gone(sessions: Sessions) -> None:
     async with sessions() as session:
         order = await session.get_one(Order, 1)

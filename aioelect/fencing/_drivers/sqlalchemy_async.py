@@ -26,7 +26,8 @@ def connector(target: object) -> Connect | None:
 async def _borrow(handle: AsyncSession | AsyncConnection) -> AsyncIterator[Link]:
     async with handle:
         yield _Link(handle)
-        await handle.commit()
+        if handle.in_transaction():  # with autobegin=False, a needless commit raises
+            await handle.commit()
 
 
 class _Link(Link):
