@@ -91,7 +91,7 @@ class Lock(RedisPyLock):
         self.raise_on_release_error = raise_on_release_error  # redis-py 5 doesn't have it
         ttl = checks.seconds("timeout", timeout or 15.0, least=0.1, most=86400)
         defaults = make_settings(redis, "any", "lock", ttl=ttl, identity=None, prefix=None, tokens=None, listeners=None)
-        key = name if isinstance(name, str) else bytes(name).decode()
+        key = _encode(redis, name).decode()
         self._connections = store_for(redis, "aioelect").connections
         self._store = _block_stores.setdefault((self._connections, sleep), RedisPyStore(self._connections, sleep))
         self._settings = dataclasses.replace(defaults, store=self._store, name=key)  # any key is a valid name here
@@ -124,7 +124,7 @@ class Lock(RedisPyLock):
         """
         # Anybody who knows the value may release or extend such a lock. So it gets a store of its own, which keeps it
         # out of the local queue, and its key outlives the term.
-        value = None if token is None else bytes(self.redis.get_encoder().encode(token))  # type: ignore[no-untyped-call,unused-ignore]
+        value = None if token is None else _encode(self.redis, token)
         store = RedisPyStore(self._connections, self.sleep if sleep is None else sleep, value)
         settings = dataclasses.replace(self._settings, store=store)
         try:
@@ -218,6 +218,11 @@ class Lock(RedisPyLock):
             translated = _ERRORS[type(error)](str(error))
             vars(translated).update(vars(error), lock_name=self.name)
             raise translated from error.__cause__
+
+
+def _encode(redis: Redis | RedisCluster, value: str | bytes | memoryview) -> bytes:
+    """Return what redis-py would send. It also takes numbers."""
+    return bytes(redis.get_encoder().encode(value))  # type: ignore[no-untyped-call,unused-ignore]
 
 
 class _Hold:

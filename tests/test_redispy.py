@@ -199,6 +199,12 @@ async def test_any_key_is_a_name(redis: Redis) -> None:
     await assert_locks(redis, "{user}:stock", "a{}b", "läger 7%", b"bytes", "x" * 500)
 
 
+async def test_number_names_the_same_key(redis: Redis) -> None:
+    order_id: Any = 7  # redis-py takes it, though its annotation says otherwise
+    async with redis.lock(order_id):
+        assert not await redis.lock(order_id, lock_class=Lock).acquire(blocking=False)
+
+
 async def test_cluster(shared_cluster: Cluster, name: str) -> None:
     async with shared_cluster.client() as redis:
         await assert_locks(redis, name, f"{{user}}:{name}")
