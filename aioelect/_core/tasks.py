@@ -102,8 +102,9 @@ class Alarm:
 
     def ring_within(self, seconds: float) -> None:
         """End the current sleep, or else the next one, within this time from now."""
-        if (at := clock.now() + seconds) < self._at:
-            self._at = at
+        now = clock.now()
+        if now + seconds < self._at or self._at < now:  # freezegun leaves timers behind that never fire
+            self._at = min(self._at, now + seconds)
             self._moved.notify()
 
     async def sleep(self, seconds: float) -> None:

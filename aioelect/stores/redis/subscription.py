@@ -64,6 +64,9 @@ class Subscription:
             if not watchers:
                 del self._watchers[channel]
                 self._changed.ring_within(_LINGER)
+            if self._poller and not self._watchers:
+                self._poller.cancel()
+                self._poller = None
 
     def is_live(self, channel: str) -> bool:
         """Return whether the messages of a channel arrive."""

@@ -188,6 +188,34 @@ def test_freezegun(server: Server) -> None:
     run(script, server)
 
 
+@pytest.mark.parametrize("pubsub", ["+subscribe", "-subscribe"])
+def test_waiting_after_freezegun(own_server: Server, pubsub: str) -> None:
+    script = """
+        import time
+        from freezegun import freeze_time
+
+        async def hand_over(other, name):
+            async with FencedLock(redis, name, ttl=600):
+                waiter = asyncio.create_task(FencedLock(other, name, ttl=600).acquire())
+                await asyncio.to_thread(time.sleep, 0.2)
+                if name == "frozen":  # there, it would never poll
+                    waiter.cancel()
+                    return await asyncio.wait({waiter})
+            await (await asyncio.wait_for(waiter, 20)).release()
+
+        async def main():
+            other = Redis.from_url(sys.argv[1])
+            with freeze_time("2040-01-01"):
+                await hand_over(other, "frozen")
+            await asyncio.sleep(1.5)  # timers that were set meanwhile are overdue now, but wait for 2040
+            await hand_over(other, "thawed")
+
+        asyncio.run(main())
+    """
+    own_server.call("ACL", "SETUSER", "default", pubsub)
+    run(script, own_server)
+
+
 def test_successive_loops_end_in_silence(server: Server) -> None:
     script = """
         locks, tasks = [FencedLock(client, "a", ttl=120) for client in (redis, Redis.from_url(sys.argv[1]))], []
