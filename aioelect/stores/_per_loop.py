@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from aioelect._core.tasks import spawn
+from aioelect._core.tasks import Signal, spawn
 
 T = TypeVar("T")
 
@@ -17,6 +17,11 @@ class _Open(Generic[T]):
     lifetime: AsyncGenerator[None, None]
     users: int = 0
     used: bool = True  # since the last look
+    abandoned: Signal = field(default_factory=Signal)
+
+    def abandon(self) -> None:
+        self.used = False
+        self.abandoned.notify()
 
     def __enter__(self) -> T:
         self.users += 1
@@ -32,7 +37,7 @@ class PerLoop(Generic[T]):
 
     Args:
         make: returns a new resource, without I/O.
-        close: closes it, promptly even if the server is silent.
+        close: closes it, promptly even if the server is silent. It must be safe to repeat.
         idle: the resource is closed after one to two times this many seconds without use.
     """
 
@@ -64,6 +69,12 @@ class PerLoop(Generic[T]):
             loop = asyncio.get_running_loop()
             self._retired[self._open.pop(loop)] = loop
 
+    def abandon(self) -> None:
+        """Close the resources without waiting until they are idle. A finalizer may call this, in any thread."""
+        for loop, entry in self._open.copy().items():
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(entry.abandon)
+
     async def aclose(self) -> None:
         """Close the resources of the running loop. The next use makes a new one."""
         loop = asyncio.get_running_loop()
@@ -84,10 +95,14 @@ class PerLoop(Generic[T]):
                 del self._open[loop]
             if reaper is not asyncio.current_task():
                 reaper.cancel()
-            await self._close(entry.resource)
+            try:
+                await self._close(entry.resource)
+            except asyncio.CancelledError:  # `asyncio.run()` may be ending, and nobody else would finish this
+                await self._close(entry.resource)
+                raise
 
     async def _close_when_idle(self, entry: _Open[T]) -> None:
         while entry.users or entry.used:
             entry.used = False
-            await asyncio.sleep(self._idle)
+            await entry.abandoned.wait(self._idle)
         await entry.lifetime.aclose()

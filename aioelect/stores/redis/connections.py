@@ -1,6 +1,7 @@
 """Commands and messages for any kind of client, in any event loop."""
 
 import random
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -28,6 +29,8 @@ class Connections:
         connector, make_router = _topology(client)
         self.db = connector.db
         self._open = PerLoop(lambda: _Open(connector, make_router()), _Open.aclose)
+        # With a new client for each request, idle connections would soon use up the file descriptors.
+        weakref.finalize(self, self._open.abandon)
 
     async def execute(self, key: str, *commands: Command, timeout: float) -> list[object]:
         """Send commands in one round trip to the server that has `key`, and return their replies.

@@ -135,6 +135,15 @@ async def test_connections_do_not_pile_up(own_server: Server) -> None:
         await eventually(lambda: not proxy.connections, 40)
 
 
+async def test_connections_close_with_their_client(proxy: Proxy) -> None:
+    async with Redis.from_url(proxy.url) as client, FencedLock(client, "a", ttl=LONG):
+        pass
+    assert proxy.connections
+    del client
+    gc.collect()
+    await eventually(lambda: not proxy.connections, 9)  # sooner than if they were only idle
+
+
 async def test_fakeredis() -> None:
     server = FakeServer()
     first, second = FakeAsyncRedis(server=server), FakeAsyncRedis(server=server)

@@ -1,6 +1,7 @@
 """Finding and following the master."""
 
 import asyncio
+import gc
 from contextlib import suppress
 
 import pytest
@@ -54,6 +55,19 @@ async def test_old_master_keeps_running(sentinel: SentinelGroup, name: str) -> N
     new.call("DEL", key(name))
     assert not await store.renew(claim, timeout=TIMEOUT)
     assert sentinel.master.call("EXISTS", key(name))
+
+
+async def test_loop_ends_while_connections_close(sentinel: SentinelGroup, name: str) -> None:
+    async def main(turns: int) -> None:
+        async with FencedLock(sentinel.client(), name, ttl=LONG, wait=TIMEOUT):
+            pass
+        gc.collect()  # the client is gone, so its connections begin to close
+        for _ in range(turns):
+            await asyncio.sleep(0)
+
+    for turns in range(12):
+        await asyncio.to_thread(asyncio.run, main(turns))
+    gc.collect()  # a socket that is still open warns
 
 
 async def test_no_sentinel() -> None:
