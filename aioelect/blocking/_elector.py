@@ -111,6 +111,7 @@ class Elector:
 
     def __enter__(self) -> Self:
         self._notice_fork()
+        background_loop().check_can_run()
         background_loop().submit(self._elector.__aenter__()).result()
         self._started_in = os.getpid()
         return self

@@ -7,6 +7,7 @@ iteration, and waits while it is stopped. A real thread is no way out: gevent's 
 import asyncio
 import os
 import selectors
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
@@ -14,8 +15,12 @@ from typing import ParamSpec, TypeVar
 import gevent
 import gevent.event
 
+from aioelect.errors import ConfigurationError
+
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_PATIENCE = 5.0
 
 
 class GeventLoop(asyncio.SelectorEventLoop):
@@ -70,6 +75,16 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
         gevent.spawn(run)
         return future
+
+
+def wait_for_other_loop() -> None:
+    """Wait while another event loop keeps ours from running. Give up in the end, since it may be waiting for us."""
+    give_up_at = time.monotonic() + _PATIENCE
+    while _another_loop_runs():
+        if time.monotonic() > give_up_at:
+            message = "under gevent, blocking locks can't run during asyncio.run(): use aioelect's async classes there"
+            raise ConfigurationError(message, reason="gevent")
+        gevent.sleep(0.01)
 
 
 def _another_loop_runs() -> bool:

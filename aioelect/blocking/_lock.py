@@ -37,6 +37,7 @@ class _Hold:
 
     def enter(self, lock: AbstractAsyncContextManager[Term]) -> Term:
         try:
+            background_loop().check_can_run()
             self._task = background_loop().submit(self._stay_in(lock))
             return self._entered.result()
         except BaseException:  # after Ctrl-C or a Celery time limit, the task may still win the lock

@@ -37,6 +37,13 @@ class BackgroundLoop:
                 self._loop = loop
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
+    def check_can_run(self) -> None:
+        """Raise ConfigurationError instead of letting the caller wait for a loop that will never run."""
+        if _uses_gevent():
+            from aioelect.blocking._gevent import wait_for_other_loop  # noqa: PLC0415 - optional
+
+            wait_for_other_loop()
+
     def can_wait(self) -> bool:
         """Return False where waiting for the loop would hang. The garbage collector may close a generator there."""
         return threading.current_thread() is not self._thread and not sys.is_finalizing()
@@ -51,9 +58,13 @@ def background_loop() -> BackgroundLoop:
     return _loops.get(pid) or _loops.setdefault(pid, BackgroundLoop())
 
 
-def _new_loop() -> asyncio.AbstractEventLoop:
+def _uses_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    if monkey and monkey.is_module_patched("threading"):
+    return bool(monkey and monkey.is_module_patched("threading"))
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    if _uses_gevent():
         from aioelect.blocking._gevent import GeventLoop  # noqa: PLC0415 - optional
 
         return GeventLoop()

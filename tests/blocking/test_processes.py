@@ -80,6 +80,19 @@ async def test_gevent_survives_another_loop(server: Server) -> None:
     await run(server, script, GEVENT)
 
 
+async def test_gevent_refuses_a_lock_inside_another_loop(server: Server) -> None:
+    script = """
+        import asyncio, pytest, aioelect
+
+        async def main():
+            with pytest.raises(aioelect.ConfigurationError, match="async classes"):
+                FencedLock(url, "stock").acquire()
+
+        asyncio.run(main())
+    """
+    await run(server, script, GEVENT)
+
+
 async def test_eventlet_is_refused(server: Server) -> None:
     script = """
         import types, pytest, aioelect
