@@ -138,6 +138,16 @@ async def test_exit_releases_no_lock_in_use(server: Server) -> None:
     assert is_held(server, "stock")
 
 
+async def test_exit_handler_can_release(server: Server) -> None:
+    before = "import atexit, time; atexit.register(lambda: time.sleep(0.2) or lock.release())"
+    script = """
+        lock = FencedLock(url.replace("127.0.0.1", "localhost"), "stock", ttl=600)
+        lock.acquire()
+    """
+    await run(server, script, before)
+    assert not is_held(server, "stock")
+
+
 async def test_exit_stops_an_elector(server: Server) -> None:
     script = """
         elector = Elector(url, "jobs", ttl=600)

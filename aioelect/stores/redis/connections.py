@@ -30,7 +30,8 @@ class Connections:
         self.db = connector.db
         self._open = PerLoop(lambda: _Open(connector, make_router()), _Open.aclose)
         # With a new client for each request, idle connections would soon use up the file descriptors.
-        weakref.finalize(self, self._open.abandon)
+        # Not at exit: an exit handler may still release a lock, and by then no host name can be looked up.
+        weakref.finalize(self, self._open.abandon).atexit = False
 
     async def execute(self, key: str, *commands: Command, timeout: float) -> list[object]:
         """Send commands in one round trip to the server that has `key`, and return their replies.
