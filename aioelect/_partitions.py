@@ -167,7 +167,8 @@ class _Membership:
             await join(alive, on_cancel=self._cancel)
         finally:
             self.stop()
-            await join(spawn(self._leave()), on_cancel=self._cancel)
+            ending = asyncio.gather(spawn(self._leave()), *self._tasks, return_exceptions=True)
+            await join(ending, on_cancel=self._cancel)
         alive.result()
         if self._error:
             raise self._error
@@ -177,8 +178,6 @@ class _Membership:
         with suppress(StoreError):  # then our predecessor removes us
             await self._update(partial(_group.left, self._key))
         self.identities = ()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
 
     async def _follow_group(self, term: LockTerm) -> None:
         with self._store.watch_record(self._record, self._alarm.ring_within):

@@ -111,6 +111,24 @@ async def test_cancellation_waits_for_no_silent_store() -> None:
 
 
 @virtual_time
+async def test_cancelling_all_tasks_after_stop_waits_for_the_consumers() -> None:
+    async def consume(_: Partition) -> None:
+        await ignore_cancellation(5)
+
+    store, before = MemoryStore(), asyncio.all_tasks()
+    partitions = Partitions(store, "a", count=1)
+    task = asyncio.create_task(partitions.run(consume))
+    await asyncio.sleep(1)
+    assert partitions.held
+    partitions.stop()
+    await asyncio.sleep(1)
+    for other in asyncio.all_tasks() - before:  # as asyncio.run() does at its end
+        other.cancel()
+    await asyncio.wait({task})
+    assert not await store.names(timeout=1)
+
+
+@virtual_time
 async def test_sync_consumer() -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
