@@ -37,6 +37,7 @@ FULL_FIXTURES = {
     "shared_cluster",
     "shared_etcd",
     "shared_postgres",
+    "shared_sentinel",
 }
 
 hypothesis.settings.register_profile(
@@ -137,6 +138,13 @@ def replica(own_server: Server) -> Iterator[Server]:
 def sentinel(server_version: str | None) -> Iterator[SentinelGroup]:
     """A master, a replica and three sentinels, for this test only."""
     with SentinelGroup(server_version) as group:
+        yield group
+
+
+@pytest.fixture(scope="session")
+def shared_sentinel() -> Iterator[SentinelGroup]:
+    """The same, for tests that do it no harm."""
+    with SentinelGroup(None) as group:
         yield group
 
 
