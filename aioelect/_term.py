@@ -103,7 +103,8 @@ class Term(Protocol):
         """Run `function(*args)` in a new thread, and return its result. The lock is not released while it runs.
 
         A thread can't be cancelled, so a cancellation is raised only when the function has returned. A long function
-        should look at `stopping`, and call `check()` before it writes.
+        should look at `stopping`, which in its thread also turns true when this call is cancelled, and call `check()`
+        before it writes.
 
         Raises:
             LeaseLost, NotHeld: the term is already over.

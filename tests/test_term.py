@@ -12,6 +12,7 @@ from aioelect import FencedLock, LeaseLost, StoreUnavailable
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
+from support.wait import eventually_sync
 
 
 @pytest.fixture
@@ -256,6 +257,15 @@ async def test_thread_keeps_the_lock(faults: Faults) -> None:
     done.set()
     await asyncio.wait({task})
     assert task.cancelled() and not await is_held(faults)
+
+
+async def test_thread_sees_the_cancellation_of_its_call() -> None:
+    seen: list[bool] = []
+    async with FencedLock(MemoryStore(), "a", ttl=600) as term:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await term.to_thread(lambda: seen.append(eventually_sync(lambda: term.stopping, 20)))
+        assert seen and not term.stopping
 
 
 @pytest.mark.parametrize(("missed", "expected"), [("skip", [0, 3.5, 4, 5]), ("catch_up", [0, 3.5, 3.5, 3.5, 4, 5])])

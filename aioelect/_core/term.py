@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar, TypeVarTuple
@@ -27,6 +28,15 @@ _LOSSES = {
     "taken": "the store no longer has it, or has given it to another holder",
     "overrun": "its work was still running a ttl after it was cancelled",
 }
+
+
+class _ThisThread(threading.local):
+    """In a thread of `to_thread()`: whether the task that waits for it has been cancelled."""
+
+    cancelled = threading.Event()  # in other threads, never
+
+
+_this_thread = _ThisThread()
 
 
 class LockTerm(Term):
@@ -223,8 +233,14 @@ class LockTerm(Term):
         self._check_loop()
         if self._over:  # until then, even the clean-up after a loss may need a thread
             self.check()
-        thread = self._work.start_thread(lambda: function(*args))
-        await join(thread)
+        cancelled = threading.Event()
+
+        def call() -> R:
+            _this_thread.cancelled = cancelled
+            return function(*args)
+
+        thread = self._work.start_thread(call)
+        await join(thread, on_cancel=cancelled.set)
         return thread.result()
 
     def every(
@@ -241,7 +257,7 @@ class LockTerm(Term):
 
     @property
     def stopping(self) -> bool:
-        return self._ending is not None or not self.is_valid
+        return self._ending is not None or not self.is_valid or _this_thread.cancelled.is_set()
 
     @property
     def end_reason(self) -> str:
