@@ -48,7 +48,10 @@ class Term(Protocol):
 
     @property
     def stopping(self) -> bool:
-        """True once you should start no new job: the term was asked to end, or is no longer valid."""
+        """True once you should start no new job: the term was asked to end, or is no longer valid.
+
+        In a thread of `to_thread()`, it is also true once that call has been cancelled.
+        """
 
     def remaining(self) -> float:
         """Return the seconds until the deadline, which each renewal moves. 0.0 if the term is not valid."""
@@ -103,8 +106,7 @@ class Term(Protocol):
         """Run `function(*args)` in a new thread, and return its result. The lock is not released while it runs.
 
         A thread can't be cancelled, so a cancellation is raised only when the function has returned. A long function
-        should look at `stopping`, which in its thread also turns true when this call is cancelled, and call `check()`
-        before it writes.
+        should look at `stopping`, and call `check()` before it writes.
 
         Raises:
             LeaseLost, NotHeld: the term is already over.

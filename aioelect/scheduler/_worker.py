@@ -33,8 +33,8 @@ _MAX_SKEW = 60.0  # between the clocks of two instances, before we warn
 class Worker:
     """Runs a job whenever it is due, until `stop()`. The job's lock and its record have the name in `settings`.
 
-    The workers of an instance share `suspects`, and repeat only one such run at a time. Otherwise a job that kills its
-    process would use up the repeats of all that run beside it.
+    An instance repeats runs that have crashed twice one at a time, and `suspects` has the job whose turn it is.
+    Otherwise a job that kills its process would use up the repeats of all that run beside it.
     """
 
     def __init__(

@@ -48,7 +48,9 @@ class WorkerGroup:
         def cancel() -> None:
             for task in (index, *tasks):
                 task.cancel()
-            self.stop()  # a driver may swallow the cancellation; not sooner, or that would hit a job's clean-up
+            # A driver may swallow the cancellation, so stop as well. If we stopped first, a job would begin its
+            # clean-up just before the cancellation hits it.
+            self.stop()
 
         await join(everything, on_cancel=cancel)
         for task in (index, *tasks):
