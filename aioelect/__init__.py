@@ -4,11 +4,11 @@ A pytest plugin comes with this package, so pytest would otherwise rewrite its a
 """
 
 from aioelect._arguments import aclose
-from aioelect._elector import Elector
-from aioelect._leader import Leader, LeaderChanged, TermEnded, TermStarted
+from aioelect._election.elector import Elector
+from aioelect._election.observe import Leader, LeaderChanged, TermEnded, TermStarted
+from aioelect._group.partitions import Partition, Partitions
 from aioelect._lock import FencedLock, Lease, Semaphore
-from aioelect._partitions import Partition, Partitions
-from aioelect._term import Term
+from aioelect._protocols import Term
 from aioelect.errors import (
     AioelectError,
     ConfigurationError,
@@ -19,6 +19,7 @@ from aioelect.errors import (
     StoreError,
     StoreRejected,
     StoreUnavailable,
+    UsageError,
 )
 from aioelect.scheduler import Cron, Daily, Interval, Run, Scheduler
 
@@ -50,5 +51,6 @@ __all__ = [
     "Term",
     "TermEnded",
     "TermStarted",
+    "UsageError",
     "aclose",
 ]

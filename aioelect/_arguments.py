@@ -6,11 +6,11 @@ from collections.abc import Iterable
 import redis
 from redis.asyncio import Redis, RedisCluster
 
-from aioelect._core import checks
-from aioelect._core.checks import Duration
 from aioelect._core.release import wait_for_releases
 from aioelect._core.settings import Settings, TokenSource
 from aioelect._core.store import LimitedStore, Store
+from aioelect._util import validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.events import Kind, Listener
 from aioelect.metrics import default_listeners
@@ -37,27 +37,27 @@ def make_settings(
     permits: int = 1,
 ) -> Settings:
     """Check the arguments, and fill in their defaults."""
-    ttl = checks.seconds("ttl", ttl, least=0.1, most=86400)
-    min_hold = checks.seconds("min_hold", min_hold)
+    ttl = validation.seconds("ttl", ttl, minimum=0.1, maximum=86400)
+    min_hold = validation.seconds("min_hold", min_hold)
     if min_hold > ttl:
-        raise checks.refuse("min_hold", min_hold, f"at most the ttl, {ttl:g} s")
+        raise validation.invalid_argument("min_hold", min_hold, f"at most the ttl, {ttl:g} s")
     opened = open_store(store, prefix)
     if opened is store and isinstance(opened, LimitedStore):
         opened.check_ttl(ttl)
     if tokens is not None:
-        checks.function("tokens", tokens)
+        validation.function("tokens", tokens)
     if shutdown_timeout is None:
         shutdown_timeout = min(ttl, _SHUTDOWN_TIMEOUT)
     return Settings(
         opened,
-        checks.name("name", name),
+        validation.name("name", name),
         kind,
         ttl,
-        identity=None if identity is None else checks.text("identity", identity),
+        identity=None if identity is None else validation.text("identity", identity),
         listeners=default_listeners() if listeners is None else _check_listeners(listeners),
         tokens=tokens,
         min_hold=min_hold,
-        shutdown_timeout=checks.seconds("shutdown_timeout", shutdown_timeout),
+        shutdown_timeout=validation.seconds("shutdown_timeout", shutdown_timeout),
         metadata=metadata,
         permits=permits,
     )
@@ -66,7 +66,7 @@ def make_settings(
 def open_store(store: object, prefix: str | None = None) -> Store:
     """Return the store of a Redis client, or a store as it is."""
     if isinstance(store, (Redis, RedisCluster)):
-        return store_for(store, "aioelect" if prefix is None else checks.name("prefix", prefix))
+        return store_for(store, "aioelect" if prefix is None else validation.name("prefix", prefix))
     if isinstance(store, (redis.Redis, redis.RedisCluster)):
         message = "store is a blocking Redis client: pass one from redis.asyncio, or use aioelect.blocking"
         raise ConfigurationError(message, reason="store")
@@ -100,4 +100,4 @@ def _check_listeners(listeners: object) -> tuple[Listener, ...]:
         found = tuple(listeners)
         if all(callable(listener) and not inspect.iscoroutinefunction(listener) for listener in found):
             return found
-    raise checks.refuse("listeners", listeners, "a list of plain functions that take one event")
+    raise validation.invalid_argument("listeners", listeners, "a list of plain functions that take one event")

@@ -7,12 +7,12 @@ from types import TracebackType
 from typing import ParamSpec, TypeVar
 
 from aioelect._arguments import StoreLike, make_settings
-from aioelect._core import checks
 from aioelect._core.acquire import acquire
 from aioelect._core.blocks import Blocks
-from aioelect._core.checks import Duration
 from aioelect._core.settings import Settings, TokenSource
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, NotAcquired, NotHeld
 from aioelect.events import Listener
 
@@ -27,7 +27,7 @@ class BaseLock:
 
     def __init__(self, settings: Settings, wait: Duration | None, make_name: Callable[..., str] | None = None) -> None:
         self._settings = settings
-        self._wait = None if wait is None else checks.seconds("wait", wait)
+        self._wait = None if wait is None else validation.seconds("wait", wait)
         self._make_name = make_name
         self._blocks = Blocks(settings)
 
@@ -70,13 +70,13 @@ class BaseLock:
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         """Decorate an async function, so that each call holds the lock."""
-        checks.function("function", function)
+        validation.function("function", function)
 
         @functools.wraps(function)
         async def locked(*args: P.args, **kwargs: P.kwargs) -> R:
             settings = self._settings
             if self._make_name:
-                settings = dataclasses.replace(settings, name=checks.name("name", self._make_name(*args, **kwargs)))
+                settings = dataclasses.replace(settings, name=validation.name("name", self._make_name(*args, **kwargs)))
             async with BaseLock(settings, self._wait):
                 return await function(*args, **kwargs)
             raise NotHeld(f"{settings.name!r} was resigned before the function returned", name=settings.name)
@@ -224,8 +224,8 @@ class Semaphore(BaseLock):
         self,
         store: StoreLike,
         name: str,
-        permits: int,
         *,
+        permits: int,
         ttl: Duration = 15.0,
         wait: Duration | None = None,
         min_hold: Duration = 0.0,
@@ -234,7 +234,7 @@ class Semaphore(BaseLock):
         tokens: TokenSource | None = None,
         listeners: Iterable[Listener] | None = None,
     ) -> None:
-        permits = checks.integer("permits", permits, least=1, most=1000)
+        permits = validation.integer("permits", permits, minimum=1, maximum=1000)
         settings = make_settings(
             store,
             name,

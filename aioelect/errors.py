@@ -13,6 +13,7 @@ __all__ = [
     "StoreError",
     "StoreRejected",
     "StoreUnavailable",
+    "UsageError",
 ]
 
 
@@ -33,7 +34,11 @@ class AioelectError(Exception):
 
 
 class ConfigurationError(AioelectError, ValueError):
-    """An argument is wrong, or a call is in the wrong place. For a wrong argument, `reason` names it."""
+    """An argument or a setting is invalid. For an argument, `reason` is its name."""
+
+
+class UsageError(AioelectError, RuntimeError):
+    """A call was made in the wrong place or at the wrong time, such as entering a lock that the task already holds."""
 
 
 class NotAcquired(AioelectError):

@@ -8,11 +8,11 @@ from typing import Annotated
 from fastapi import Depends, HTTPException, params
 
 from aioelect._arguments import StoreLike
-from aioelect._core import checks
-from aioelect._core.checks import Duration
 from aioelect._core.settings import TokenSource
 from aioelect._lock import FencedLock
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, LeaseLost, NotAcquired, StaleToken, StoreError
 from aioelect.events import Listener
 from aioelect.stores.memory import MemoryStore
@@ -54,7 +54,9 @@ def locked(
         >>> async def pay(order_id: int, term: Annotated[Term, locked(redis, order_name)]) -> None: ...
     """
     if isinstance(name, str) and "{" in name:
-        raise checks.refuse("name", name, "a fixed name, or a function like `def order_name(order_id: int) -> str`")
+        raise validation.invalid_argument(
+            "name", name, "a fixed name, or a function like `def order_name(order_id: int) -> str`"
+        )
     make_lock = partial(
         FencedLock, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, tokens=tokens, listeners=listeners
     )
@@ -66,7 +68,7 @@ def locked(
         store: Annotated[StoreLike, Depends(get_store)], name: Annotated[str, Depends(get_name)]
     ) -> AsyncIterator[Term]:
         try:
-            checks.name("name", name)
+            validation.name("name", name)
         except ConfigurationError as error:
             raise HTTPException(422, "a parameter is too long, or has characters that are not allowed") from error
         try:
@@ -90,5 +92,7 @@ def _dependency(argument: str, value: object) -> Callable[..., object]:
     for parameter in inspect.signature(value).parameters.values():
         if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
             # FastAPI would pass the client's raw text, and one order could have several locks.
-            raise checks.refuse(argument, value, f"a function with a type annotation for {parameter.name!r}")
+            raise validation.invalid_argument(
+                argument, value, f"a function with a type annotation for {parameter.name!r}"
+            )
     return value

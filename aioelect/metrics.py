@@ -13,9 +13,9 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from aioelect import events
-from aioelect._core import clock
-from aioelect._core.log import logger
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock
+from aioelect._util.log import logger
 from aioelect.errors import ConfigurationError
 
 __all__ = ["Metrics", "MultiProcessCollector"]

@@ -16,12 +16,12 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
 
 from aioelect._arguments import make_settings
-from aioelect._core import checks
 from aioelect._core.acquire import acquire
 from aioelect._core.blocks import Blocks
-from aioelect._core.log import logger
 from aioelect._core.term import LockTerm
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.log import logger
 from aioelect.errors import AioelectError, LeaseLost, NotAcquired, NotHeld, StoreRejected, StoreUnavailable
 from aioelect.stores.redis import store_for
 from aioelect.stores.redis.redispy import RedisPyStore
@@ -89,7 +89,7 @@ class Lock(RedisPyLock):
     ) -> None:
         super().__init__(redis, name, timeout, sleep, blocking, blocking_timeout, thread_local)
         self.raise_on_release_error = raise_on_release_error  # redis-py 5 doesn't have it
-        ttl = checks.seconds("timeout", timeout or 15.0, least=0.1, most=86400)
+        ttl = validation.seconds("timeout", timeout or 15.0, minimum=0.1, maximum=86400)
         defaults = make_settings(redis, "any", "lock", ttl=ttl, identity=None, prefix=None, tokens=None, listeners=None)
         key = _encode(redis, name).decode()
         self._connections = store_for(redis, "aioelect").connections

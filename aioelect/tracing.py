@@ -5,7 +5,7 @@ from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 from aioelect import events
-from aioelect._term import Term
+from aioelect._protocols import Term
 from aioelect.errors import ConfigurationError
 
 try:

@@ -215,7 +215,7 @@ async def test_entered_by_a_task_that_ends() -> None:
 
 @virtual_time
 async def test_abandoned_generators() -> None:
-    limit = Semaphore(store := MemoryStore(), "a", 3)
+    limit = Semaphore(store := MemoryStore(), "a", permits=3)
 
     async def stream() -> AsyncGenerator[None, None]:
         async with limit:
@@ -237,7 +237,7 @@ async def test_abandoned_generators() -> None:
 
 @virtual_time
 async def test_permits_entered_by_tasks_that_end() -> None:
-    limit = Semaphore(store := MemoryStore(), "a", 3)
+    limit = Semaphore(store := MemoryStore(), "a", permits=3)
     await asyncio.gather(limit.__aenter__(), limit.__aenter__())
     for still_held in 2, 0:  # the first exit could mean either
         await limit.__aexit__(None, None, None)
@@ -331,7 +331,7 @@ async def test_semaphore_uses_all_permits_and_no_more() -> None:
             await asyncio.sleep(20)
             busy.remove(term.permit)
 
-    await asyncio.gather(*map(call, [Semaphore(Faults(store), "a", 3) for _ in range(3)] * 10))
+    await asyncio.gather(*map(call, [Semaphore(Faults(store), "a", permits=3) for _ in range(3)] * 10))
     assert 200 <= elapsed() < 205
 
 
@@ -340,5 +340,5 @@ async def test_semaphore_undoes_a_lost_reply() -> None:
     faults = Faults(store := MemoryStore())
     faults.drop_replies(request="acquire")
     with pytest.raises(StoreUnavailable):
-        await Semaphore(faults, "a", 3, wait=5).acquire()
+        await Semaphore(faults, "a", permits=3, wait=5).acquire()
     assert not await store.names(timeout=1)

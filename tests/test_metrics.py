@@ -83,7 +83,7 @@ async def test_bad_work(registry: Registry) -> None:
 @virtual_time
 async def test_labels_are_few(registry: Registry) -> None:
     store, shared = MemoryStore(), [Metrics(registry)]
-    async with FencedLock(store, "a", listeners=shared), Semaphore(store, "b", 2, listeners=shared):
+    async with FencedLock(store, "a", listeners=shared), Semaphore(store, "b", permits=2, listeners=shared):
         assert registry.labels() == {"_locks", "_semaphores"}
     for number in range(600):
         async with FencedLock(store, str(number), listeners=[Metrics(registry, label=str)]):

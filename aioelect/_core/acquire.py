@@ -5,15 +5,16 @@ import math
 import secrets
 from contextlib import ExitStack
 
-from aioelect._core import checks, clock, timing
+from aioelect._core import timing
+from aioelect._core.local_queue import LocalQueue, local_queue
 from aioelect._core.permits import any_permit
-from aioelect._core.queue import LocalQueue, local_queue
 from aioelect._core.release import release, start_release
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings, TokenSource
 from aioelect._core.store import Claim, Granted, Held
-from aioelect._core.tasks import Alarm, join
 from aioelect._core.term import LockTerm
+from aioelect._util import clock, validation
+from aioelect._util.tasks import Alarm, join
 from aioelect.errors import StoreError, StoreUnavailable
 from aioelect.events import Acquired
 
@@ -99,7 +100,7 @@ class _Acquisition:
                     raise self._queue.refusal()
                 if alarm is None:
                     alarm = Alarm()
-                    watching.enter_context(self._store.watch(claim.name, alarm.ring_within, waiter=claim.waiter))
+                    watching.enter_context(self._store.watch(claim.name, alarm.wake_within, waiter=claim.waiter))
                 await alarm.sleep(min(pause, claim.ttl + timing.EXPIRY_LAG, give_up_at - clock.now()))
 
     async def _ask(self, sent_at: float, *, queue: bool) -> Granted | Held:
@@ -120,7 +121,7 @@ class _Acquisition:
             message = f"the token source failed with {type(error).__name__}, so {name!r} was released again"
             raise StoreUnavailable(message, name=name, reason="token source") from error
         self._check_in_time(sent_at)  # a later token might be higher than that of the next holder
-        return checks.integer("tokens()", token, least=1, most=2**63 - 1)
+        return validation.integer("tokens()", token, minimum=1, maximum=2**63 - 1)
 
     def _check_in_time(self, sent_at: float) -> None:
         if self._time_left(sent_at) <= 0:

@@ -4,8 +4,8 @@ import asyncio
 
 from aioelect._core.acquire import acquire
 from aioelect._core.settings import Settings
-from aioelect._core.tasks import current_task, spawn
 from aioelect._core.term import LockTerm
+from aioelect._util.tasks import current_task, spawn
 from aioelect.errors import ConfigurationError
 
 

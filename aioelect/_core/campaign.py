@@ -8,13 +8,14 @@ from typing import TypeVar
 
 import anyio
 
-from aioelect._core import clock, timing
+from aioelect._core import timing
 from aioelect._core.acquire import acquire
 from aioelect._core.cancel import Canceller
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
-from aioelect._core.tasks import Signal, current_task, join, spawn
 from aioelect._core.term import LockTerm
+from aioelect._util import clock
+from aioelect._util.tasks import Signal, current_task, join, spawn
 from aioelect.errors import AioelectError, ConfigurationError, StaleToken, StoreUnavailable
 from aioelect.events import CampaignChanged
 

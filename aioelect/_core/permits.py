@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from aioelect._core import clock
 from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store
+from aioelect._util import clock
 
 
 def permit_name(name: str, permit: int) -> str:

@@ -3,10 +3,11 @@
 import asyncio
 from collections.abc import Coroutine
 
-from aioelect._core import clock, timing
+from aioelect._core import timing
 from aioelect._core.settings import Settings
 from aioelect._core.store import Claim, Locking, Store
-from aioelect._core.tasks import current_task, spawn
+from aioelect._util import clock
+from aioelect._util.tasks import current_task, spawn
 from aioelect.errors import StoreError, StoreRejected
 from aioelect.events import RequestFailed
 

@@ -1,8 +1,8 @@
 """`Retry`: what to do after a failed request."""
 
 from aioelect._core import timing
-from aioelect._core.log import logger
 from aioelect._core.settings import Settings
+from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreRejected
 from aioelect.events import Request, RequestFailed
 

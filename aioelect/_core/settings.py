@@ -5,8 +5,9 @@ import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from aioelect._core.log import log_event, logger
+from aioelect._core.event_log import log_event
 from aioelect._core.store import Store
+from aioelect._util.log import logger
 from aioelect.events import Event, Kind, Listener
 
 TokenSource = Callable[[str], Awaitable[int]]

@@ -80,7 +80,10 @@ class Locking(Protocol):
         """
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        """Restart the ttl. Return False, and change nothing, if the claim doesn't hold the name."""
+        """Restart the ttl. Return False, and change nothing, if the claim doesn't hold the name.
+
+        Two renewals of one claim may be in flight together. A renewal should never wait behind other requests.
+        """
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
         """Free the name if the claim holds it, and leave the queue. Return whether it held the name.
@@ -105,11 +108,16 @@ class Locking(Protocol):
 
 @runtime_checkable
 class Store(Locking, Protocol):
-    """What records locks.
+    """A storage backend for locks.
 
     Each request takes at most `timeout` seconds, and is safe to repeat. The caller retries; the store doesn't. A
-    request that is cancelled, or raises `StoreUnavailable`, may still be carried out. `StoreRejected` is for what no
-    retry will fix. A store is hashable, does no I/O when it is made, and works in several event loops.
+    request that is cancelled, or raises `StoreUnavailable`, may still be carried out. `StoreRejected` is for errors
+    that no retry will fix.
+
+    A connection that has been silent for a quarter of a pending request's timeout may be dead or merely slow. The store
+    keeps waiting for that reply, but sends new requests over another connection.
+
+    A store is hashable, supports weak references, does no I/O when it is constructed, and works in several event loops.
     """
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
@@ -158,3 +166,16 @@ class LimitedStore(Store, Protocol):
 
     def check_ttl(self, ttl: float) -> None:
         """Raise ConfigurationError if the store can't keep its promises with this ttl."""
+
+
+@runtime_checkable
+class BoundedStore(Store, Protocol):
+    """A store that can serve only a few requests at a time, for example because it has a small connection pool."""
+
+    @property
+    def max_in_flight(self) -> int:
+        """How many requests one event loop may have in flight, not counting renewals. Other stores get 256.
+
+        Further requests wait in the process, and their timeout starts when they are admitted. Acquisitions of locks use
+        at most half of this number, which leaves room for releases and elections.
+        """

@@ -8,16 +8,17 @@ from contextlib import suppress
 from typing import TypeVar, TypeVarTuple
 
 from aioelect import events
-from aioelect._core import checks, clock, timing
-from aioelect._core.queue import LocalQueue
+from aioelect._core import timing
+from aioelect._core.local_queue import LocalQueue
 from aioelect._core.release import release, start_release
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import Claim, Granted, Locking
-from aioelect._core.tasks import Signal, current_task, join, spawn, wait_fully
 from aioelect._core.ticks import Ticks
 from aioelect._core.work import Work
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock, validation
+from aioelect._util.tasks import Signal, current_task, join, spawn, wait_fully
 from aioelect.errors import ConfigurationError, LeaseLost, NotHeld, StoreError
 
 R = TypeVar("R")
@@ -206,7 +207,7 @@ class LockTerm(Term):
         return cancelled_by_us
 
     def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
-        checks.function("function", function)
+        validation.function("function", function)
         self._check_loop()
         self.start_task(lambda: function(*args))
 
@@ -245,9 +246,9 @@ class LockTerm(Term):
 
     def every(
         self,
-        interval: checks.Duration,
+        interval: validation.Duration,
         *,
-        jitter: checks.Duration = 0.0,
+        jitter: validation.Duration = 0.0,
         immediately: bool = True,
         missed: str = "skip",
     ) -> AsyncIterator[None]:

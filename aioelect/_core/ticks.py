@@ -5,7 +5,7 @@ import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from aioelect._core import checks, clock
+from aioelect._util import clock, validation
 
 
 class Ticks(AsyncIterator[None]):
@@ -14,17 +14,17 @@ class Ticks(AsyncIterator[None]):
     def __init__(
         self,
         wait_stopping: Callable[[float], Awaitable[bool]],
-        interval: checks.Duration,
-        jitter: checks.Duration,
+        interval: validation.Duration,
+        jitter: validation.Duration,
         missed: str,
         *,
         immediately: bool,
     ) -> None:
         if missed not in ("skip", "catch_up"):
-            raise checks.refuse("missed", missed, "'skip' or 'catch_up'")
+            raise validation.invalid_argument("missed", missed, "'skip' or 'catch_up'")
         self._wait_stopping = wait_stopping
-        self._interval = checks.seconds("interval", interval, least=0.001)
-        self._jitter = checks.seconds("jitter", jitter, most=self._interval)
+        self._interval = validation.seconds("interval", interval, minimum=0.001)
+        self._jitter = validation.seconds("jitter", jitter, maximum=self._interval)
         self._skip = missed == "skip"
         self._due = clock.now() + (0 if immediately else self._interval)
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from aioelect._core.cancel import Canceller
-from aioelect._core.tasks import Signal, current_task, spawn
+from aioelect._util.tasks import Signal, current_task, spawn
 
 T = TypeVar("T")
 

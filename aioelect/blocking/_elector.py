@@ -7,11 +7,11 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-from aioelect import _elector
-from aioelect._core.checks import Duration
-from aioelect._core.log import logger
 from aioelect._core.settings import TokenSource
-from aioelect._term import Term
+from aioelect._election import elector as _elector
+from aioelect._protocols import Term
+from aioelect._util.log import logger
+from aioelect._util.validation import Duration
 from aioelect.blocking._clients import BlockingStoreLike, async_store
 from aioelect.blocking._loop import background_loop
 from aioelect.events import Listener

@@ -10,10 +10,10 @@ from contextvars import ContextVar
 from types import TracebackType
 
 from aioelect import _lock
-from aioelect._core.checks import Duration
 from aioelect._core.settings import TokenSource
-from aioelect._core.tasks import join
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util.tasks import join
+from aioelect._util.validation import Duration
 from aioelect.blocking._clients import BlockingStoreLike, async_store
 from aioelect.blocking._loop import background_loop
 from aioelect.errors import ConfigurationError, LeaseLost
@@ -204,8 +204,8 @@ class Semaphore(BaseLock):
         self,
         store: BlockingStoreLike,
         name: str,
-        permits: int,
         *,
+        permits: int,
         ttl: Duration = 15.0,
         wait: Duration | None = None,
         min_hold: Duration = 0.0,
@@ -218,7 +218,7 @@ class Semaphore(BaseLock):
         lock = _lock.Semaphore(
             store,
             name,
-            permits,
+            permits=permits,
             ttl=ttl,
             wait=wait,
             min_hold=min_hold,

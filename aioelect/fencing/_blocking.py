@@ -7,8 +7,8 @@ from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from aioelect._core.checks import Duration
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.fencing import _sql
 from aioelect.fencing._fence import TIMEOUT, Fence

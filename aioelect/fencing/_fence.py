@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aioelect._core import checks, clock
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock, validation
 from aioelect.errors import AioelectError, ConfigurationError, StaleToken
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers import sqlstate
@@ -25,12 +25,14 @@ class TransactionTimeout(AioelectError):
 class Fence:
     """One guarded transaction: run `statement()` first, pass its result to `admit()`, and `check()` before commit."""
 
-    def __init__(self, table: str, term: Term | int, resource: str | None, timeout: checks.Duration = TIMEOUT) -> None:
+    def __init__(
+        self, table: str, term: Term | int, resource: str | None, timeout: validation.Duration = TIMEOUT
+    ) -> None:
         self._table = table
         self._term = term
         self._token = token_of(term)
         self._resource = resource_of(term, resource)
-        self._timeout = checks.seconds("timeout", timeout, least=0.001, most=86400)
+        self._timeout = validation.seconds("timeout", timeout, minimum=0.001, maximum=86400)
         self._deadline = clock.now() + self._timeout
         self._admitted = False
         self.check()

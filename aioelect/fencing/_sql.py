@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 
-from aioelect._core import checks
+from aioelect._util import validation
 
 Statement = tuple[str, Sequence[object]]
 
@@ -48,7 +48,9 @@ RETURNING token
 def identifier(argument: str, name: object) -> str:
     """Return the name of a table or column in quotes, so its case counts. It may have a schema before a dot."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
-        raise checks.refuse(argument, name, "letters, digits and underscores, with an optional schema before a dot")
+        raise validation.invalid_argument(
+            argument, name, "letters, digits and underscores, with an optional schema before a dot"
+        )
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
@@ -90,10 +92,10 @@ def advance_fence(dialect: str, table: str, resource: str, token: int, timeout: 
     return _ADVANCE.format(table=table), [resource, token, math.ceil(timeout * 1000)]
 
 
-def prune_fence(dialect: str, table: str, older_than: checks.Duration) -> Statement:
+def prune_fence(dialect: str, table: str, older_than: validation.Duration) -> Statement:
     """Return a DELETE for the rows that nobody has used lately."""
     # No ttl is longer than a day, so by then every term that the row could refuse fails its own check.
-    seconds = checks.seconds("older_than", older_than, least=86400)
+    seconds = validation.seconds("older_than", older_than, minimum=86400)
     if dialect == "sqlite":
         return f"DELETE FROM {table} WHERE seen_at < datetime('now', $1) RETURNING 1", [f"-{seconds} seconds"]
     old = f"SELECT resource FROM {table} WHERE seen_at < now() - make_interval(secs => $1) FOR UPDATE SKIP LOCKED"
@@ -102,5 +104,5 @@ def prune_fence(dialect: str, table: str, older_than: checks.Duration) -> Statem
 
 def _row(where: Mapping[str, object], first: int) -> str:
     if not where:
-        raise checks.refuse("where", where, "the key of one row")
+        raise validation.invalid_argument("where", where, "the key of one row")
     return " AND ".join(f"{identifier('where', name)} = ${number}" for number, name in enumerate(where, first))

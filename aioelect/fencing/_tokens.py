@@ -2,9 +2,9 @@
 
 from typing import Protocol
 
-from aioelect._core import checks
 from aioelect._core.permits import permit_name
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import validation
 from aioelect.errors import StaleToken
 
 MAX_TOKEN = 2**63 - 1
@@ -40,7 +40,7 @@ def stale(resource: str, token: int, newest: int) -> StaleToken:
 def token_of(term: Term | int) -> int:
     """Return the token of a term, or check a bare token."""
     if isinstance(term, int | float | str | None):
-        return checks.integer("token", term, least=1, most=MAX_TOKEN)
+        return validation.integer("token", term, minimum=1, maximum=MAX_TOKEN)
     return term.token
 
 
@@ -49,5 +49,5 @@ def resource_of(term: Term | int, resource: str | None) -> str:
     if resource is None and not isinstance(term, int):
         return permit_name(term.name, term.permit) if term.permit else term.name
     if not isinstance(resource, str) or not resource or "\0" in resource:
-        raise checks.refuse("resource", resource, "the name of what you write to")
+        raise validation.invalid_argument("resource", resource, "the name of what you write to")
     return resource

@@ -9,7 +9,7 @@ this one between the check and the write.
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from aioelect._term import Term
+from aioelect._protocols import Term
 from aioelect.errors import StaleToken
 from aioelect.fencing._tokens import MAX_TOKEN, Gate, token_of
 

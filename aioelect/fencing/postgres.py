@@ -7,8 +7,8 @@ from typing import Generic, Protocol, TypeVar, cast, overload
 
 import anyio
 
-from aioelect._core.checks import Duration
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util.validation import Duration
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers import connector
 from aioelect.fencing._fence import TIMEOUT, Fence

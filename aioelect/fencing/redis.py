@@ -7,9 +7,9 @@ from importlib import resources
 
 from redis.asyncio import Redis, RedisCluster
 
-from aioelect._core import checks
-from aioelect._core.checks import Duration
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.fencing._tokens import refuse_stale, resource_of, token_of
 
@@ -41,8 +41,8 @@ class RedisGuard:
         self, redis: Redis | RedisCluster, *, prefix: str = "aioelect:seen", retention: Duration = timedelta(days=7)
     ) -> None:
         self._redis = redis
-        self._prefix = checks.name("prefix", prefix)
-        self._retention = round(checks.seconds("retention", retention, least=1.0) * 1000)
+        self._prefix = validation.name("prefix", prefix)
+        self._retention = round(validation.seconds("retention", retention, minimum=1.0) * 1000)
 
     async def set(self, term: Term | int, key: str, value: Value, *, ttl: Duration | None = None) -> None:
         """Set a key, unless a newer holder has written to it.
@@ -58,7 +58,7 @@ class RedisGuard:
         Raises:
             StaleToken: a newer holder has written to this key.
         """
-        life: list[Value] = [] if ttl is None else ["PX", round(checks.seconds("ttl", ttl, least=0.001) * 1000)]
+        life: list[Value] = [] if ttl is None else ["PX", round(validation.seconds("ttl", ttl, minimum=0.001) * 1000)]
         await self.run(term, _SET, [key], [value, *life])
 
     async def run(self, term: Term | int, script: str, keys: Sequence[str], args: Sequence[Value] = ()) -> object:
@@ -80,7 +80,7 @@ class RedisGuard:
             StaleToken: a newer holder has written to the first key; the script was not run.
         """
         if not keys or isinstance(keys, str):
-            raise checks.refuse("keys", keys, "a list of at least one key")
+            raise validation.invalid_argument("keys", keys, "a list of at least one key")
         token, resource = token_of(term), resource_of(term, keys[0])
         guarded = _template().replace("--BODY--", script)
         arguments = _token_key(self._prefix, resource), *keys, token, self._retention, *args

@@ -4,7 +4,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 
-from aioelect._term import Term
+from aioelect._protocols import Term
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers.base import already_in_transaction
 from aioelect.fencing._fence import Fence

@@ -8,10 +8,10 @@ from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from aioelect._core import checks, clock
-from aioelect._core.tasks import current_task, join
 from aioelect._core.term import LockTerm
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock, validation
+from aioelect._util.tasks import current_task, join
 from aioelect.errors import AioelectError
 from aioelect.events import Outcome
 from aioelect.scheduler._schedules import Schedule
@@ -109,9 +109,9 @@ class _Call:
 
 def takes_run(function: Callable[..., object]) -> bool:
     """Return whether a function wants a `Run`. Refuse one that can't be a job."""
-    checks.function("function", function)
+    validation.function("function", function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise checks.refuse("function", function, "a function without `yield`")
+        raise validation.invalid_argument("function", function, "a function without `yield`")
     signature = inspect.signature(function)
 
     def accepts(*args: object) -> bool:
@@ -124,5 +124,5 @@ def takes_run(function: Callable[..., object]) -> bool:
     if accepts():  # `def purge(days=30)` keeps its default
         return next(iter(signature.parameters), None) == "run" and accepts(None)
     if not accepts(None):
-        raise checks.refuse("function", function, "a function that takes a Run, or no argument")
+        raise validation.invalid_argument("function", function, "a function that takes a Run, or no argument")
     return True

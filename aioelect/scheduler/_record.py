@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
 from typing import Any, Literal, TypeVar, get_args, get_origin
 
-from aioelect._core import checks
+from aioelect._util import validation
 from aioelect.errors import StoreRejected
 from aioelect.events import Outcome
 
@@ -76,9 +76,9 @@ class Record:
 
 def record_name(scheduler: str, job: str) -> str:
     """Return the name of a job's record, which is also that of its lock."""
-    if ":" in checks.name("name", job):
-        raise checks.refuse("name", job, "a job's name without a colon")
-    return checks.name("name", f"job:{scheduler}:{job}")
+    if ":" in validation.name("name", job):
+        raise validation.invalid_argument("name", job, "a job's name without a colon")
+    return validation.name("name", f"job:{scheduler}:{job}")
 
 
 def encode(record: Record) -> str:

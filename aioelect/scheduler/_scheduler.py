@@ -9,11 +9,12 @@ from datetime import datetime
 from typing import Literal, Self, TypeVar
 
 from aioelect._arguments import StoreLike, make_settings
-from aioelect._core import checks, timing
-from aioelect._core.checks import Duration
+from aioelect._core import timing
 from aioelect._core.records import record_store, update_record
-from aioelect._core.runner import Runner
+from aioelect._core.service import Runner
 from aioelect._core.settings import TokenSource
+from aioelect._util import validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, StoreRejected
 from aioelect.events import Listener
 from aioelect.scheduler._index import Index
@@ -145,7 +146,7 @@ class Scheduler:
         """
         checked_schedule = as_schedule(schedule)
         if missed not in ("skip", "catch_up"):
-            raise checks.refuse("missed", missed, "'skip' or 'catch_up'")
+            raise validation.invalid_argument("missed", missed, "'skip' or 'catch_up'")
 
         def add(function: F) -> F:
             if self._runner.is_active:
@@ -157,9 +158,9 @@ class Scheduler:
                 name=self._new_name(name, function),
                 schedule=checked_schedule,
                 catch_up=missed == "catch_up",
-                retries=checks.integer("retries", retries, least=0, most=1000),
-                retry_pause=checks.seconds("retry_pause", retry_pause),
-                timeout=None if timeout is None else checks.seconds("timeout", timeout, least=0.001),
+                retries=validation.integer("retries", retries, minimum=0, maximum=1000),
+                retry_pause=validation.seconds("retry_pause", retry_pause),
+                timeout=None if timeout is None else validation.seconds("timeout", timeout, minimum=0.001),
             )
             self._jobs[job.name] = job
             return function
@@ -245,7 +246,7 @@ class Scheduler:
     def _new_name(self, name: str | None, function: Callable[..., object]) -> str:
         if name is None:
             if not inspect.isroutine(function) or function.__name__ == "<lambda>":
-                raise checks.refuse("name", name, f"a name, since {function!r} has none")
+                raise validation.invalid_argument("name", name, f"a name, since {function!r} has none")
             name = function.__name__
         record_name(self._name, name)
         if name in self._jobs:

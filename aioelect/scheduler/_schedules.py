@@ -6,8 +6,8 @@ All results are in UTC: within one time zone, Python compares datetimes without 
 import re
 from datetime import UTC, datetime, time, timedelta, tzinfo
 
-from aioelect._core import checks, clock
-from aioelect._core.checks import Duration
+from aioelect._util import clock, validation
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -33,8 +33,8 @@ class Interval:
     tz: tzinfo = UTC
 
     def __init__(self, interval: Duration, offset: Duration = 0.0) -> None:
-        self._interval = timedelta(seconds=checks.seconds("interval", interval, least=0.001))
-        self._offset = timedelta(seconds=checks.seconds("offset", offset))
+        self._interval = timedelta(seconds=validation.seconds("interval", interval, minimum=0.001))
+        self._offset = timedelta(seconds=validation.seconds("offset", offset))
 
     def __str__(self) -> str:
         offset = f" + {self._offset.total_seconds():.15g} s" if self._offset else ""
@@ -68,7 +68,7 @@ class Daily:
         if isinstance(at, str) and _TIME_OF_DAY.fullmatch(at):
             at = time.fromisoformat(at)
         if not isinstance(at, time) or at.tzinfo is not None:
-            raise checks.refuse("at", at, "'HH:MM', 'HH:MM:SS', or a time without a zone")
+            raise validation.invalid_argument("at", at, "'HH:MM', 'HH:MM:SS', or a time without a zone")
         self._at = at.replace(fold=0)
         self.tz = _check_tz(tz)
 
@@ -102,7 +102,7 @@ class Cron:
     """
 
     def __init__(self, expression: str, tz: tzinfo = UTC) -> None:
-        self._expression = " ".join(checks.text("expression", expression).split())
+        self._expression = " ".join(validation.text("expression", expression).split())
         self.tz = _check_tz(tz)
         self.after(_EPOCH)
 
@@ -119,12 +119,14 @@ class Cron:
         try:
             times = CronSim(self._expression, instant.astimezone(self.tz))
         except CronSimError as error:
-            raise checks.refuse("expression", self._expression, f"one like '30 8 * * MON-FRI' ({error})") from None
+            raise validation.invalid_argument(
+                "expression", self._expression, f"one like '30 8 * * MON-FRI' ({error})"
+            ) from None
         for local in times:
             # In the second pass of a repeated hour, cronsim offers times of the first again.
             if (found := local.astimezone(UTC)) > instant:
                 return found
-        raise checks.refuse("expression", self._expression, "one that matches within 50 years")
+        raise validation.invalid_argument("expression", self._expression, "one that matches within 50 years")
 
 
 Schedule = Interval | Daily | Cron
@@ -136,7 +138,7 @@ def as_schedule(value: object) -> Schedule:
         return value
     if isinstance(value, (int, float, timedelta)):
         return Interval(value)
-    raise checks.refuse("schedule", value, "seconds, a timedelta, Interval(...), Daily(...) or Cron(...)")
+    raise validation.invalid_argument("schedule", value, "seconds, a timedelta, Interval(...), Daily(...) or Cron(...)")
 
 
 def latest(schedule: Schedule, now: datetime) -> datetime:
@@ -160,4 +162,4 @@ def _check_tz(tz: object) -> tzinfo:
         noon = datetime(2001, 1, 15, 12, tzinfo=tz)
         if noon.astimezone(UTC).astimezone(tz).replace(tzinfo=tz) == noon:
             return tz
-    raise checks.refuse("tz", tz, "a time zone like zoneinfo.ZoneInfo('Europe/Berlin')")
+    raise validation.invalid_argument("tz", tz, "a time zone like zoneinfo.ZoneInfo('Europe/Berlin')")

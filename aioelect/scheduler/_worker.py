@@ -10,12 +10,12 @@ from typing import TypeVar
 
 from aioelect._core import timing
 from aioelect._core.campaign import Campaign
-from aioelect._core.log import logger
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import RecordStore
-from aioelect._core.tasks import Alarm, join, spawn
 from aioelect._core.term import LockTerm
+from aioelect._util.log import logger
+from aioelect._util.tasks import Alarm, join, spawn
 from aioelect.errors import LeaseLost, NotHeld, StoreError
 from aioelect.events import JobEnded, JobScheduled
 from aioelect.scheduler import _rules
@@ -56,14 +56,14 @@ class Worker:
     def stop(self) -> None:
         """Begin no new attempt, and give the present one `shutdown_timeout` to finish."""
         self._campaign.stop()
-        self._alarm.ring_within(0)
+        self._alarm.wake_within(0)
 
     async def run(self) -> None:
         """Follow the record. Cancelling this cancels the job, and waits for the release."""
         job = self._job
         # Report before the first read, so that a job whose record is damaged becomes overdue.
         self._report(_rules.adopt(job, None, utc_now()))
-        with self._store.watch_record(self._settings.name, self._alarm.ring_within):
+        with self._store.watch_record(self._settings.name, self._alarm.wake_within):
             while not self._campaign.stopped:
                 try:
                     await self._step()

@@ -7,7 +7,7 @@ from dataclasses import replace
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import RecordStore
-from aioelect._core.tasks import Alarm, join, spawn
+from aioelect._util.tasks import Alarm, join, spawn
 from aioelect.errors import StoreError
 from aioelect.scheduler._index import Index
 from aioelect.scheduler._job import Job
@@ -34,7 +34,7 @@ class WorkerGroup:
     def stop(self) -> None:
         """Let the jobs in hand finish, and begin no others."""
         self._stopped = True
-        self._alarm.ring_within(0)
+        self._alarm.wake_within(0)
         for worker in self._workers.values():
             worker.stop()
 
@@ -57,7 +57,7 @@ class WorkerGroup:
             task.result()
 
     def _recheck(self) -> None:
-        self._alarm.ring_within(0)  # a store that lacks a job's record may have lost the index, too
+        self._alarm.wake_within(0)  # a store that lacks a job's record may have lost the index, too
 
     async def _keep_index(self) -> None:
         while not self._stopped:
@@ -65,5 +65,5 @@ class WorkerGroup:
                 await self._index.update(lambda names: names.union(self._workers))
                 self._retry.succeeded()
             except StoreError as error:
-                self._alarm.ring_within(self._retry.failed(error))
+                self._alarm.wake_within(self._retry.failed(error))
             await self._alarm.sleep(_CHECK_INDEX_EVERY)

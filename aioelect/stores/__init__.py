@@ -4,9 +4,11 @@ import importlib
 from typing import TYPE_CHECKING
 
 from aioelect._core.store import (
+    BoundedStore,
     Claim,
     Granted,
     Held,
+    Hint,
     Holder,
     LimitedStore,
     ListingStore,
@@ -21,10 +23,12 @@ from aioelect.stores.redis.quorum import QuorumStore
 
 __all__ = [
     "AdvisoryStore",
+    "BoundedStore",
     "Claim",
     "EtcdStore",
     "Granted",
     "Held",
+    "Hint",
     "Holder",
     "KubernetesStore",
     "LimitedStore",

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from aioelect._core.tasks import Signal, spawn
+from aioelect._util.tasks import Signal, spawn
 
 T = TypeVar("T")
 

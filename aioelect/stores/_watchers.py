@@ -5,9 +5,9 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
-from aioelect._core.log import logger
 from aioelect._core.store import Hint
-from aioelect._core.tasks import Signal, spawn
+from aioelect._util.log import logger
+from aioelect._util.tasks import Signal, spawn
 from aioelect.errors import StoreError, StoreRejected
 
 _POLL = 0.2

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
-from aioelect._core import clock
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock
 
 _RESERVATION = 0.1
 

@@ -10,14 +10,14 @@ from functools import partial
 from typing import TypeVar, get_args
 
 from aioelect._arguments import StoreLike, open_store
-from aioelect._core import checks, clock
-from aioelect._core.checks import Duration
 from aioelect._core.permits import permit_name
 from aioelect._core.records import record_store
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
-from aioelect._core.tasks import spawn
 from aioelect._core.term import LockTerm
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock, validation
+from aioelect._util.tasks import spawn
+from aioelect._util.validation import Duration
 from aioelect.errors import LeaseLost, StoreUnavailable
 from aioelect.events import Request
 
@@ -67,8 +67,8 @@ class Faults:
 
     def delay(self, there: Duration, back: Duration | None = None) -> None:
         """Delay requests by `there` seconds, and replies by `back` (default: the same), until `heal()`."""
-        self._there = checks.seconds("there", there)
-        self._back = self._there if back is None else checks.seconds("back", back)
+        self._there = validation.seconds("there", there)
+        self._back = self._there if back is None else validation.seconds("back", back)
 
     def fail_next(self, count: int = 1, *, request: Request | None = None, error: Exception | None = None) -> None:
         """Make the next requests fail at once, without being carried out.
@@ -100,7 +100,7 @@ class Faults:
             to: the identity of somebody who takes the name for one ttl. Default: nobody.
         """
         if not isinstance(term, LockTerm):
-            raise checks.refuse("term", term, "a term of an async lock or elector")
+            raise validation.invalid_argument("term", term, "a term of an async lock or elector")
         for name in term.name, permit_name(term.name, term.permit):
             claim = term.claim._replace(name=name)
             if await self._store.release(claim, again=to is not None, timeout=_TIMEOUT) and to is not None:
@@ -138,7 +138,7 @@ class Faults:
 
     def _add(self, fault: _Fault) -> None:
         if fault.request not in (None, *get_args(Request)):
-            raise checks.refuse("request", fault.request, f"one of {get_args(Request)}")
+            raise validation.invalid_argument("request", fault.request, f"one of {get_args(Request)}")
         self._faults.append(fault)
 
     async def _send(self, request: Request, call: Callable[..., Awaitable[T]], timeout: float) -> T:

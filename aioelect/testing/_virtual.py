@@ -1,6 +1,6 @@
 """An event loop whose time jumps to the next timer as soon as nothing is ready: an hour passes in a millisecond.
 
-While the loop runs, the clocks in `_core/clock.py` follow its time. Each iteration of the loop takes `TURN`, so code
+While the loop runs, the clocks in `_util/clock.py` follow its time. Each iteration of the loop takes `TURN`, so code
 that spins makes time pass, as it does in reality, and a test can measure it. While a thread works for the loop, time
 passes at its real speed.
 """
@@ -15,8 +15,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NoReturn, ParamSpec, TypeVar
 
-from aioelect._core import clock
-from aioelect._core.checks import Duration, seconds
+from aioelect._util import clock
+from aioelect._util.validation import Duration, seconds
 from aioelect.errors import ConfigurationError
 
 if TYPE_CHECKING:

@@ -81,7 +81,7 @@ def test_block_may_end_in_another_thread() -> None:
 
 
 def test_each_block_releases_its_own_permit() -> None:
-    semaphore, contexts = Semaphore(MemoryStore(), "api", 2, wait=0), [Context(), Context()]
+    semaphore, contexts = Semaphore(MemoryStore(), "api", permits=2, wait=0), [Context(), Context()]
     terms = [context.run(semaphore.__enter__) for context in contexts]
     with pytest.raises(NotAcquired):
         semaphore.acquire()

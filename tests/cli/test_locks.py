@@ -28,7 +28,7 @@ async def test_show_leader(shell: Shell, redis: Redis) -> None:
 
 
 async def test_show_permits(shell: Shell, redis: Redis) -> None:
-    async with Semaphore(redis, "api", 2), Semaphore(redis, "api", 2), FencedLock(redis, "api#other"):
+    async with Semaphore(redis, "api", permits=2), Semaphore(redis, "api", permits=2), FencedLock(redis, "api#other"):
         shown = json.loads((await shell.call("show", "api", "--json")).out)
         assert [lock["name"] for lock in shown] == ["api#0", "api#1"]
 

@@ -101,7 +101,7 @@ async def test_min_hold_turns_the_next_away(shell: Shell) -> None:
 
 
 async def test_permits(shell: Shell, redis: Redis) -> None:
-    async with Semaphore(redis, "job", 1):
+    async with Semaphore(redis, "job", permits=1):
         await shell.call("run", "--wait=0", "--permits=1", "job", "--", "true", code=75)
         await shell.call("run", "--permits=2", "job", "--", "true")
 

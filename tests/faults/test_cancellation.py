@@ -20,7 +20,7 @@ async def turns(count: int) -> None:
 
 async def use(form: str, store: MemoryStore, work: Work) -> None:
     elector = Elector(store, "a")
-    blocks = {"lock": FencedLock(store, "a"), "semaphore": Semaphore(store, "a", 2)}
+    blocks = {"lock": FencedLock(store, "a"), "semaphore": Semaphore(store, "a", permits=2)}
     if form == "run":
         await elector.run(work)
     elif form == "running":

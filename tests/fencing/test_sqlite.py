@@ -54,7 +54,7 @@ async def test_ended_term_commits_nothing(db: sqlite3.Connection) -> None:
 
 
 async def test_each_permit_has_its_own_fence(db: sqlite3.Connection) -> None:
-    guard, semaphore = SqliteGuard(db), Semaphore(MemoryStore(), "api", 3)
+    guard, semaphore = SqliteGuard(db), Semaphore(MemoryStore(), "api", permits=3)
     terms = [await semaphore.acquire() for _ in range(3)]
     for term in reversed(terms):
         with guard.transaction(term):

@@ -50,7 +50,7 @@ def make_store(address: Address) -> stores.Store:
 
 def make_lock(address: Address, store: stores.Store, name: str, **options: Any) -> FencedLock | Semaphore:
     if address.kind == "semaphore":
-        return Semaphore(store, name, 1, **options)
+        return Semaphore(store, name, permits=1, **options)
     tokens = partial(_next_token, address.ports[0]) if address.kind == "advisory" else None
     return FencedLock(store, name, tokens=tokens, **options)
 

@@ -188,9 +188,9 @@ async def test_busy_process_starves_nobody(new_store: NewStore, name: str) -> No
 
 @on(ALL)
 async def test_semaphore(new_store: NewStore, name: str) -> None:
-    terms = [await Semaphore(new_store(), name, 3, ttl=LONG, wait=0).acquire() for _ in range(3)]
+    terms = [await Semaphore(new_store(), name, permits=3, ttl=LONG, wait=0).acquire() for _ in range(3)]
     assert {term.permit for term in terms} == {0, 1, 2}
-    fourth = asyncio.create_task(Semaphore(new_store(), name, 3, ttl=LONG).acquire())
+    fourth = asyncio.create_task(Semaphore(new_store(), name, permits=3, ttl=LONG).acquire())
     await asyncio.sleep(0.2)
     assert not fourth.done()
     await terms[1].release()

@@ -9,7 +9,7 @@ from typing import Any
 
 import aiohttp
 
-from aioelect._core import clock
+from aioelect._util import clock
 from aioelect.errors import StoreRejected, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores._watchers import Watchers

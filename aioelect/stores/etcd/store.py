@@ -16,8 +16,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from urllib.parse import quote, unquote, urlsplit
 
-from aioelect._core import checks, clock, timing
+from aioelect._core import timing
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock, validation
 from aioelect.errors import ConfigurationError, StoreRejected, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.etcd.gateway import Gateway, Json, below, decode, encode, new_session
@@ -57,7 +58,7 @@ class EtcdStore:
             raise ConfigurationError("pass both user and password, or neither", reason="user")
         login = None if user is None else {"name": user, "password": password}
         self._urls = _check_urls([urls] if isinstance(urls, str) else urls)
-        self._prefix = checks.name("prefix", prefix)
+        self._prefix = validation.name("prefix", prefix)
         self._base = encode(f"{prefix}/base")
         self._leases: dict[Claim, str] = {}
         self._sessions = PerLoop(lambda: new_session(tls), lambda session: session.close())
@@ -69,7 +70,7 @@ class EtcdStore:
     def check_ttl(self, ttl: float) -> None:
         """See `LimitedStore`."""
         if ttl < 1:
-            raise checks.refuse("ttl", ttl, "at least 1 s, since etcd counts whole seconds")
+            raise validation.invalid_argument("ttl", ttl, "at least 1 s, since etcd counts whole seconds")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""

@@ -9,7 +9,7 @@ import httpx2
 from lightkube import ApiError, AsyncClient, ConfigError
 from lightkube.resources import coordination_v1
 
-from aioelect._core.tasks import spawn
+from aioelect._util.tasks import spawn
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.kubernetes.lease import Lease

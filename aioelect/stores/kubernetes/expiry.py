@@ -1,6 +1,6 @@
 """When a Lease has expired. The server doesn't say, and the times in a Lease come from another machine's clock."""
 
-from aioelect._core import clock
+from aioelect._util import clock
 from aioelect.stores.kubernetes.lease import Lease
 
 

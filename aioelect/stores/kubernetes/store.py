@@ -8,8 +8,9 @@ from weakref import WeakValueDictionary
 
 from lightkube import AsyncClient
 
-from aioelect._core import checks, clock, timing
+from aioelect._core import timing
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock, validation
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.kubernetes.api import Api
 from aioelect.stores.kubernetes.expiry import Expiry
@@ -44,9 +45,13 @@ class KubernetesStore:
         self, client: AsyncClient | Callable[[], AsyncClient] = AsyncClient, *, namespace: str | None = None
     ) -> None:
         if not (isinstance(client, AsyncClient) or callable(client)):
-            raise checks.refuse("client", type(client), "a lightkube.AsyncClient, or lambda: AsyncClient(config)")
-        if namespace is not None and not re.fullmatch("[-a-z0-9]{1,63}", checks.text("namespace", namespace)):
-            raise checks.refuse("namespace", namespace, "at most 63 lowercase letters, digits and hyphens")
+            raise validation.invalid_argument(
+                "client", type(client), "a lightkube.AsyncClient, or lambda: AsyncClient(config)"
+            )
+        if namespace is not None and not re.fullmatch("[-a-z0-9]{1,63}", validation.text("namespace", namespace)):
+            raise validation.invalid_argument(
+                "namespace", namespace, "at most 63 lowercase letters, digits and hyphens"
+            )
         self._api = Api(client, namespace)
         self._expiry = Expiry()
         self._watches = PerLoop(lambda: Watch(self._api, self._expiry), Watch.aclose)
@@ -57,7 +62,7 @@ class KubernetesStore:
     def check_ttl(self, ttl: float) -> None:
         """See `LimitedStore`."""
         if ttl < 1:
-            raise checks.refuse("ttl", ttl, "at least 1 s, since a Kubernetes Lease counts whole seconds")
+            raise validation.invalid_argument("ttl", ttl, "at least 1 s, since a Kubernetes Lease counts whole seconds")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 
-from aioelect._core import clock
 from aioelect._core.store import Claim
+from aioelect._util import clock
 from aioelect.stores.kubernetes.api import Api
 from aioelect.stores.kubernetes.lease import Lease, holder_identity
 

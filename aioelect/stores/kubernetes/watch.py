@@ -5,9 +5,9 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aioelect._core.log import logger
 from aioelect._core.store import Hint
-from aioelect._core.tasks import spawn
+from aioelect._util.log import logger
+from aioelect._util.tasks import spawn
 from aioelect.errors import StoreError, StoreRejected
 from aioelect.stores.kubernetes.api import Api
 from aioelect.stores.kubernetes.expiry import Expiry

@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 
 import asyncpg
 
-from aioelect._core import checks, clock
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock, validation
 from aioelect.errors import StoreRejected
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.postgres.database import Database, check_dsn
@@ -58,7 +58,7 @@ class AdvisoryStore:
 
     def __init__(self, dsn: str, *, prefix: str = "aioelect", **options: object) -> None:
         dsn = check_dsn(dsn)
-        self._prefix = checks.name("prefix", prefix)
+        self._prefix = validation.name("prefix", prefix)
         self._databases = PerLoop(lambda: Database(dsn, options, _CHANNEL), Database.aclose)
         self._sessions: dict[Claim, _Session] = {}
         self._give_way_until: dict[str, float] = {}

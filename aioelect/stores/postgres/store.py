@@ -8,8 +8,8 @@ from importlib import resources
 
 import asyncpg
 
-from aioelect._core import checks
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import validation
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.postgres.database import Database, check_dsn
 
@@ -46,8 +46,10 @@ class PostgresStore:
 
     def __init__(self, dsn: str, *, schema: str = "aioelect", **options: object) -> None:
         dsn = check_dsn(dsn)
-        if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", checks.text("schema", schema)):
-            raise checks.refuse("schema", schema, "up to 63 lowercase letters, digits and underscores, no digit first")
+        if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", validation.text("schema", schema)):
+            raise validation.invalid_argument(
+                "schema", schema, "up to 63 lowercase letters, digits and underscores, no digit first"
+            )
         self._schema = schema
         self._highest_token = 0
         self._databases = PerLoop(lambda: Database(dsn, options, schema, self.ddl), Database.aclose)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from redis.asyncio.cluster import ClusterNode, NodesManager, RedisCluster
 from redis.crc import key_slot
 
-from aioelect._core import clock
+from aioelect._util import clock
 from aioelect.errors import StoreUnavailable
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import Failure, checked, failed

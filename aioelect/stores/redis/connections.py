@@ -9,8 +9,8 @@ from functools import partial
 from redis.asyncio import Redis, RedisCluster, SentinelConnectionPool
 from redis.asyncio.connection import AbstractConnection
 
-from aioelect._core import clock
 from aioelect._core.store import Hint
+from aioelect._util import clock
 from aioelect.errors import ConfigurationError, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.redis.cluster import ClusterRouter, Seeds

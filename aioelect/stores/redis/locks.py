@@ -3,9 +3,9 @@
 import math
 from contextlib import AbstractContextManager
 
-from aioelect._core import clock
 from aioelect._core.permits import permit_name
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, failed, unexpected
 from aioelect.stores.redis.keys import Keys, Layout, lock_value, parse_holder

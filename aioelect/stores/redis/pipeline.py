@@ -9,7 +9,7 @@ import hiredis
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
-from aioelect._core.tasks import spawn
+from aioelect._util.tasks import spawn
 from aioelect.stores.redis.connector import CONNECT_TIMEOUT
 from aioelect.stores.redis.errors import CLOSED, Failure, failure_of
 

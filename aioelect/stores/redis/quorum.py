@@ -15,11 +15,12 @@ from typing import TypeVar
 
 from redis.asyncio import Redis, SentinelConnectionPool
 
-from aioelect._core import checks, clock, timing
-from aioelect._core.checks import Duration
+from aioelect._core import timing
 from aioelect._core.release import start_release, wait_for_releases
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
-from aioelect._core.tasks import spawn
+from aioelect._util import clock, validation
+from aioelect._util.tasks import spawn
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, StoreError, StoreRejected, StoreUnavailable
 from aioelect.stores.redis.voter import No, Voter, Yes
 
@@ -50,12 +51,12 @@ class QuorumStore:
     """
 
     def __init__(self, clients: Iterable[Redis], *, prefix: str = "aioelect", longest_ttl: Duration = 30.0) -> None:
-        self._longest_ttl = checks.seconds("longest_ttl", longest_ttl, least=0.1, most=86400)
-        checks.name("prefix", prefix)
+        self._longest_ttl = validation.seconds("longest_ttl", longest_ttl, minimum=0.1, maximum=86400)
+        validation.name("prefix", prefix)
         self._voters = [Voter(_independent(client), prefix, self._longest_ttl) for client in clients]
         addresses = [voter.address for voter in self._voters]
         if len(addresses) < 3 or len(addresses) % 2 == 0 or len(set(addresses)) < len(addresses):
-            raise checks.refuse("clients", addresses, "3, 5 or another odd number of different servers")
+            raise validation.invalid_argument("clients", addresses, "3, 5 or another odd number of different servers")
         self._majority = len(addresses) // 2 + 1
         self._rounds = itertools.count(1)  # so that a late withdrawal can't take a vote that a later round has counted
         self._highest_token = 0
@@ -78,7 +79,7 @@ class QuorumStore:
     def check_ttl(self, ttl: float) -> None:
         """See `LimitedStore`."""
         if ttl > self._longest_ttl:
-            raise checks.refuse("ttl", ttl, f"at most the store's longest_ttl, {self._longest_ttl:g} s")
+            raise validation.invalid_argument("ttl", ttl, f"at most the store's longest_ttl, {self._longest_ttl:g} s")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         """See `Store`."""

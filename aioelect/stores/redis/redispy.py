@@ -6,8 +6,8 @@ It keeps no queue in the server, since redis-py's Lock would never get a turn th
 from contextlib import AbstractContextManager
 from weakref import WeakKeyDictionary
 
-from aioelect._core import clock
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, failed, unexpected
 from aioelect.stores.redis.locks import FENCE_MS, milliseconds

@@ -5,8 +5,8 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from aioelect._core import clock
-from aioelect._core.tasks import spawn
+from aioelect._util import clock
+from aioelect._util.tasks import spawn
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import CLOSED, Failure, failure_of
 from aioelect.stores.redis.pipeline import Command, Node

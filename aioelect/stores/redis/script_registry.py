@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from importlib import resources
 
-from aioelect._core import clock
+from aioelect._util import clock
 from aioelect.errors import StoreUnavailable
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import failed

@@ -7,7 +7,7 @@ from contextlib import suppress
 from redis.asyncio import ConnectionPool, Redis, Sentinel
 from redis.exceptions import RedisError
 
-from aioelect._core import clock
+from aioelect._util import clock
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import Failure
 from aioelect.stores.redis.pipeline import Command

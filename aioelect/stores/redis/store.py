@@ -6,8 +6,8 @@ from weakref import WeakKeyDictionary
 
 from redis.asyncio import Redis, RedisCluster
 
-from aioelect._core import checks
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder, Locking
+from aioelect._util import validation
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked
 from aioelect.stores.redis.keys import Layout
@@ -42,9 +42,9 @@ class RedisStore:
     def __init__(
         self, client: Redis | RedisCluster, *, prefix: str = "aioelect", min_replicas: int = 0, fsync: bool = False
     ) -> None:
-        checks.integer("min_replicas", min_replicas, least=0, most=1000)
+        validation.integer("min_replicas", min_replicas, minimum=0, maximum=1000)
         self._connections = Connections(client)
-        self._layout = Layout(checks.name("prefix", prefix), self._connections.db)
+        self._layout = Layout(validation.name("prefix", prefix), self._connections.db)
         self._scripts = ScriptRegistry(self._connections)
         self._replicas = Replicas(Connections(client), min_replicas, fsync=fsync) if min_replicas or fsync else None
         self._locks = Locks(self._connections, self._scripts, self._layout, self._replicas)

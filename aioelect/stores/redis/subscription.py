@@ -11,10 +11,10 @@ from contextlib import contextmanager
 
 from redis.asyncio.connection import AbstractConnection
 
-from aioelect._core import clock
-from aioelect._core.log import logger
 from aioelect._core.store import Hint
-from aioelect._core.tasks import Alarm, spawn
+from aioelect._util import clock
+from aioelect._util.log import logger
+from aioelect._util.tasks import Alarm, spawn
 from aioelect.stores.redis.connector import CONNECT_TIMEOUT
 from aioelect.stores.redis.errors import failure_of
 
@@ -53,7 +53,7 @@ class Subscription:
         if channel in self._live:
             _deliver(self._live[channel], [(waiter, hint)])  # it may have come since the caller's request
         else:
-            self._changed.ring_within(0)
+            self._changed.wake_within(0)
             self._start_polling()
         if self._task is None or self._task.done():
             self._task = spawn(self._run())
@@ -63,7 +63,7 @@ class Subscription:
             watchers.remove((waiter, hint))
             if not watchers:
                 del self._watchers[channel]
-                self._changed.ring_within(_LINGER)
+                self._changed.wake_within(_LINGER)
             if self._poller and not self._watchers:
                 self._poller.cancel()
                 self._poller = None
@@ -77,13 +77,13 @@ class Subscription:
         if channel in self._live and channel in self._watchers and clock.now() - self._heard_at > _SILENCE:
             del self._live[channel]
             self._subscribed.discard(channel)
-            self._changed.ring_within(0)
+            self._changed.wake_within(0)
             self._start_polling()
 
     def reconnect(self) -> None:
         """Replace the connection. By itself, it takes a minute to notice that it hangs."""
         self._suspect = True
-        self._changed.ring_within(0)
+        self._changed.wake_within(0)
 
     async def aclose(self) -> None:
         """Close the connection. Watchers that remain go on by polling."""
@@ -143,7 +143,7 @@ class Subscription:
                     self._receive(channel.decode(), "0")
                 case [b"unsubscribe", bytes(channel), _]:
                     self._live.pop(channel.decode(), None)
-                    self._changed.ring_within(0)  # it may be watched again by now
+                    self._changed.wake_within(0)  # it may be watched again by now
                 case [b"message", bytes(channel), bytes(message)]:
                     self._receive(channel.decode(), message.decode(errors="replace"))
 

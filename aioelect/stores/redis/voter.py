@@ -9,9 +9,9 @@ from typing import NamedTuple, TypeVar
 
 from redis.asyncio import Redis
 
-from aioelect._core import clock
-from aioelect._core.log import logger
 from aioelect._core.store import Claim, Hint, Holder
+from aioelect._util import clock
+from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreUnavailable
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, unexpected

@@ -233,7 +233,7 @@ async def test_one_try_gets_an_abandoned_lease(new_store: NewStore, claim: Claim
     await asyncio.sleep(2.1)
     for lock in (
         FencedLock(new_store(), "lock", ttl=100, wait=0),
-        Semaphore(new_store(), "semaphore", 1, ttl=100, wait=0),
+        Semaphore(new_store(), "semaphore", permits=1, ttl=100, wait=0),
     ):
         began = time.monotonic()
         async with lock:

@@ -50,7 +50,7 @@ async def test_slot_moves(each_version: str | None, cluster: Cluster) -> None:
     name = cluster.key_on(source, "%d")
     slot, store = source.call("CLUSTER", "KEYSLOT", name), RedisStore(cluster.client())
     lock = await FencedLock(store, name, ttl=LONG).acquire()
-    permit = await Semaphore(store, name, 1, ttl=LONG).acquire()
+    permit = await Semaphore(store, name, permits=1, ttl=LONG).acquire()
     target.call("CLUSTER", "SETSLOT", slot, "IMPORTING", source.call("CLUSTER", "MYID"))
     source.call("CLUSTER", "SETSLOT", slot, "MIGRATING", target.call("CLUSTER", "MYID"))
 

@@ -126,7 +126,7 @@ async def test_repeated_request_takes_no_second_permit(redis: Redis, name: str) 
 async def test_permits_are_locks(redis: Redis) -> None:
     store = RedisStore(redis, prefix="[a]*")
     await take(RedisStore(redis, prefix="a"), "elsewhere")
-    async with FencedLock(store, "api"), FencedLock(store, "api#0"), Semaphore(store, "api", 1000) as term:
+    async with FencedLock(store, "api"), FencedLock(store, "api#0"), Semaphore(store, "api", permits=1000) as term:
         assert await store.names(timeout=TIMEOUT) == ["api", "api#0", "api#1"]
         holder = await store.holder("api#1", timeout=TIMEOUT)
         assert holder and holder.token == term.token

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 
 from aioelect._core.cancel import Canceller
-from aioelect._core.log import logger
-from aioelect._core.tasks import join, spawn
+from aioelect._util.log import logger
+from aioelect._util.tasks import join, spawn
 from aioelect.errors import ConfigurationError, StoreError
 
 _GRACE = 1.0  # if a driver swallows the activity's cancellation, it is repeated after this; the work sees only one

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import anyio
 
-from aioelect._core import clock
+from aioelect._util import clock
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ class Alarm:
         self._at = math.inf
         self._moved = Signal()
 
-    def ring_within(self, seconds: float) -> None:
+    def wake_within(self, seconds: float) -> None:
         """End the current sleep, or else the next one, within this time from now."""
         now = clock.now()
         if now + seconds < self._at or self._at < now:  # freezegun leaves timers behind that never fire
@@ -109,7 +109,7 @@ class Alarm:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep for this long at most."""
-        self.ring_within(seconds)
+        self.wake_within(seconds)
         while (left := self._at - clock.now()) > 0 and await self._moved.wait(left):
             pass
         self._at = math.inf

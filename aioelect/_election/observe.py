@@ -6,14 +6,15 @@ from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from aioelect._core import checks, clock, timing
+from aioelect._core import timing
 from aioelect._core.records import record_store, update_record
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import Holder, RecordStore
-from aioelect._core.tasks import Alarm
 from aioelect._core.term import LockTerm
-from aioelect._term import Term
+from aioelect._protocols import Term
+from aioelect._util import clock, validation
+from aioelect._util.tasks import Alarm
 from aioelect.errors import StoreError
 
 _MAX_METADATA = 1024
@@ -59,7 +60,7 @@ def encode_metadata(metadata: object) -> str:
         encoded = json.dumps(dict(metadata), separators=(",", ":"))
         if len(encoded) <= _MAX_METADATA:
             return encoded
-    raise checks.refuse("metadata", metadata, f"a dict of strings, at most {_MAX_METADATA} bytes as JSON")
+    raise validation.invalid_argument("metadata", metadata, f"a dict of strings, at most {_MAX_METADATA} bytes as JSON")
 
 
 async def read_leader(settings: Settings) -> Leader | None:
@@ -72,19 +73,19 @@ async def observe(settings: Settings, *, reached: bool = False) -> AsyncGenerato
     alarm, retry = Alarm(), Retry(settings, "holder", persistent=True, reached=reached)
     leader, expires_at = None, 0.0
     last: object = object()
-    with settings.store.watch(settings.name, alarm.ring_within):
+    with settings.store.watch(settings.name, alarm.wake_within):
         while True:
             try:
                 holder = await settings.store.holder(settings.name, timeout=timing.request_timeout(settings.ttl))
             except StoreError as error:
-                alarm.ring_within(retry.failed(error))
+                alarm.wake_within(retry.failed(error))
                 if clock.now() >= expires_at:
                     leader = None
             else:
                 retry.succeeded()
                 remaining = settings.ttl if holder is None or holder.remaining is None else holder.remaining
                 leader, expires_at = _as_leader(holder), clock.now() + remaining
-                alarm.ring_within(remaining + timing.EXPIRY_LAG)
+                alarm.wake_within(remaining + timing.EXPIRY_LAG)
             if leader != last:
                 last = leader
                 yield leader
@@ -112,14 +113,14 @@ async def obey_step_down(settings: Settings, term: LockTerm) -> None:
 async def _resign_on_request(settings: Settings, store: RecordStore, term: LockTerm) -> None:
     name, alarm, retry = _step_down_record(settings), Alarm(), Retry(settings, "record", persistent=True, reached=True)
     timeout = timing.request_timeout(settings.ttl)
-    with store.watch_record(name, alarm.ring_within):
+    with store.watch_record(name, alarm.wake_within):
         while not term.stopping:
             try:
                 if await store.read_record(name, timeout=timeout) == str(term.granted.token):
                     term.resign()
                 retry.succeeded()
             except StoreError as error:
-                alarm.ring_within(retry.failed(error))
+                alarm.wake_within(retry.failed(error))
             await alarm.sleep(settings.ttl)
 
 

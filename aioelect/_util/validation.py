@@ -13,32 +13,34 @@ _MAX_BYTES = 200
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-def refuse(argument: str, value: object, expected: str) -> ConfigurationError:
+def invalid_argument(argument: str, value: object, expected: str) -> ConfigurationError:
     """Return the error for a bad argument."""
     return ConfigurationError(f"{argument}={value!r}: expected {expected}", reason=argument)
 
 
-def seconds(argument: str, value: object, *, least: float = 0.0, most: float = _TEN_YEARS) -> float:
+def seconds(argument: str, value: object, *, minimum: float = 0.0, maximum: float = _TEN_YEARS) -> float:
     """Return a duration as seconds."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(number, bool) or not isinstance(number, (int, float)):
-        raise refuse(argument, value, "seconds or a timedelta")
-    if not least <= number <= most:
-        raise refuse(argument, value, f"at most {most:g} s" if number > most else f"at least {least:g} s")
+        raise invalid_argument(argument, value, "seconds or a timedelta")
+    if not minimum <= number <= maximum:
+        raise invalid_argument(
+            argument, value, f"at most {maximum:g} s" if number > maximum else f"at least {minimum:g} s"
+        )
     return float(number)
 
 
-def integer(argument: str, value: object, *, least: int, most: int) -> int:
+def integer(argument: str, value: object, *, minimum: int, maximum: int) -> int:
     """Return a whole number."""
-    if type(value) is not int or not least <= value <= most:
-        raise refuse(argument, value, f"an int from {least} to {most}")
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise invalid_argument(argument, value, f"an int from {minimum} to {maximum}")
     return value
 
 
 def text(argument: str, value: object) -> str:
     """Return a short text that is fit for logs and tables."""
     if not isinstance(value, str) or _UNPRINTABLE.search(value) or not 0 < len(value.encode()) <= _MAX_BYTES:
-        raise refuse(argument, value, f"a str of 1 to {_MAX_BYTES} bytes, without control characters")
+        raise invalid_argument(argument, value, f"a str of 1 to {_MAX_BYTES} bytes, without control characters")
     return value
 
 
@@ -46,7 +48,9 @@ def name(argument: str, value: object) -> str:
     """Return a text that can be part of a key."""
     checked = text(argument, value)
     if "{" in checked or "}" in checked:
-        raise refuse(argument, value, "no braces, since they select the hash slot in Redis; write it like 'user:42'")
+        raise invalid_argument(
+            argument, value, "no braces, since they select the hash slot in Redis; write it like 'user:42'"
+        )
     return checked
 
 
@@ -54,6 +58,6 @@ def function(argument: str, value: object) -> None:
     """Refuse now what would fail when it is called, perhaps hours later."""
     if inspect.iscoroutine(value):
         value.close()
-        raise refuse(argument, value, "the function itself, not a call of it")
+        raise invalid_argument(argument, value, "the function itself, not a call of it")
     if not callable(value):
-        raise refuse(argument, value, "a function")
+        raise invalid_argument(argument, value, "a function")

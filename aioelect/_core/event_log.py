@@ -3,8 +3,7 @@
 import logging
 
 from aioelect import events
-
-logger = logging.getLogger("aioelect")
+from aioelect._util.log import logger
 
 
 def log_event(event: events.Event) -> None:

@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 from aioelect._core.settings import Settings
 from aioelect._core.store import Held
-from aioelect._core.tasks import Signal
+from aioelect._util.tasks import Signal
 from aioelect.errors import ConfigurationError, NotAcquired, StoreError
 
 _TERMS_IN_A_ROW = 4  # passing a lock on within a process saves a round trip, but other processes need their turn

@@ -7,18 +7,18 @@ from functools import partial
 from types import TracebackType
 from typing import Self, TypeVar
 
-from aioelect import _leader
 from aioelect._arguments import StoreLike, make_settings
-from aioelect._core import checks
 from aioelect._core.campaign import Campaign, call_work
-from aioelect._core.checks import Duration
-from aioelect._core.log import logger
-from aioelect._core.runner import Runner
+from aioelect._core.service import Runner
 from aioelect._core.settings import Settings, TokenSource
-from aioelect._core.tasks import spawn
 from aioelect._core.term import LockTerm
-from aioelect._leader import Leader, LeaderChanged, TermEnded, TermStarted
-from aioelect._term import Term
+from aioelect._election import observe as _leader
+from aioelect._election.observe import Leader, LeaderChanged, TermEnded, TermStarted
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.log import logger
+from aioelect._util.tasks import spawn
+from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, NotHeld
 from aioelect.events import Listener
 from aioelect.health import Health
@@ -128,7 +128,7 @@ class Elector:
             StoreRejected: the store refuses, and has never answered this call.
             Exception: what the work raised.
         """
-        checks.function("work", work)
+        validation.function("work", work)
         campaign = Campaign(self._settings)
         with self._runner.active(campaign.stop):
             self._campaign = campaign
@@ -145,7 +145,7 @@ class Elector:
         this instance keeps leading, with a warning. If the store refuses from the start, the campaign ends and your
         application goes on; the log and `health()` say why.
         """
-        checks.function("work", work)
+        validation.function("work", work)
 
         async def keep_leading(term: LockTerm) -> None:
             await self._work(work, term)

@@ -8,19 +8,20 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Self
 
-from aioelect import _group
 from aioelect._arguments import StoreLike, make_settings
-from aioelect._core import checks, timing
+from aioelect._core import timing
 from aioelect._core.campaign import Campaign, call_work
-from aioelect._core.checks import Duration
 from aioelect._core.records import record_store, update_record
 from aioelect._core.retry import Retry
-from aioelect._core.runner import Runner
+from aioelect._core.service import Runner
 from aioelect._core.settings import Settings, TokenSource
 from aioelect._core.store import RecordStore
-from aioelect._core.tasks import Alarm, join, spawn
 from aioelect._core.term import LockTerm
-from aioelect._term import Term
+from aioelect._group import assignment as _group
+from aioelect._protocols import Term
+from aioelect._util import validation
+from aioelect._util.tasks import Alarm, join, spawn
+from aioelect._util.validation import Duration
 from aioelect.errors import StoreError
 from aioelect.events import Listener
 
@@ -70,7 +71,7 @@ class Partitions:
         tokens: TokenSource | None = None,
         listeners: Iterable[Listener] | None = None,
     ) -> None:
-        self._count = checks.integer("count", count, least=1, most=1024)
+        self._count = validation.integer("count", count, minimum=1, maximum=1024)
         self._settings = make_settings(
             store,
             name,
@@ -136,7 +137,7 @@ class _Membership:
     """This instance in the group, from joining to leaving. It campaigns for the partitions that are assigned to it."""
 
     def __init__(self, settings: Settings, store: RecordStore, count: int, consume: Consumer) -> None:
-        checks.function("consume", consume)
+        validation.function("consume", consume)
         self.identities: tuple[str, ...] = ()
         self._settings = settings
         self._store = store
@@ -180,7 +181,7 @@ class _Membership:
         self.identities = ()
 
     async def _follow_group(self, term: LockTerm) -> None:
-        with self._store.watch_record(self._record, self._alarm.ring_within):
+        with self._store.watch_record(self._record, self._alarm.wake_within):
             while not term.stopping:
                 try:
                     pause = await self._check_successor(await self._attend())
@@ -232,7 +233,7 @@ class _Membership:
             self.stop()
         finally:
             del self._campaigns[number]
-            self._alarm.ring_within(0)  # it may have been assigned to us again meanwhile
+            self._alarm.wake_within(0)  # it may have been assigned to us again meanwhile
 
     def _cancel(self) -> None:
         for task in self._tasks:
