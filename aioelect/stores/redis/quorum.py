@@ -16,7 +16,6 @@ from typing import TypeVar
 from redis.asyncio import Redis, SentinelConnectionPool
 
 from aioelect._core import timing
-from aioelect._core.release import start_release, wait_for_releases
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect._util.tasks import spawn
@@ -60,6 +59,7 @@ class QuorumStore:
         self._majority = len(addresses) // 2 + 1
         self._rounds = itertools.count(1)  # so that a late withdrawal can't take a vote that a later round has counted
         self._highest_token = 0
+        self._releases: set[asyncio.Task[object]] = set()
 
     def __repr__(self) -> str:
         return f"<QuorumStore {', '.join(voter.address for voter in self._voters)}>"
@@ -100,7 +100,8 @@ class QuorumStore:
         """See `Store`."""
         round_ = next(self._rounds)
         requests = self._send(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
-        start_release(self, asyncio.wait(requests.values()))  # `aclose()` waits for the slow servers, too
+        for request in requests.values():
+            self._finish_before_closing(request)
         return self._verdict(await self._collect(requests, bool))
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
@@ -122,7 +123,9 @@ class QuorumStore:
 
     async def aclose(self) -> None:
         """See `Store`."""
-        await wait_for_releases(self)
+        loop = asyncio.get_running_loop()
+        if releases := [task for task in self._releases.copy() if task.get_loop() is loop]:
+            await asyncio.wait(releases, timeout=timing.RELEASE_TIMEOUT)
         await asyncio.gather(*(voter.aclose() for voter in self._voters))
 
     async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
@@ -143,12 +146,17 @@ class QuorumStore:
 
         for voter in self._voters:
             if not isinstance(votes.get(voter), No):
-                start_release(self, _withdraw(voter, claim, round_))
+                self._finish_before_closing(spawn(_withdraw(voter, claim, round_)))
         if len(tokens) + len(noes) < self._majority:
             raise self._no_majority(votes)
         if winner := next((no for no in noes if no.confirmed), None):
             return Held(min(no.remaining if no.confirmed else _UNCONFIRMED_PAUSE for no in noes), winner.identity)
         return None
+
+    def _finish_before_closing(self, release: asyncio.Task[object]) -> None:
+        """Make `aclose()` wait for a release on one server, which may outlast the request that started it."""
+        self._releases.add(release)
+        release.add_done_callback(self._releases.discard)
 
     async def _ask(
         self, request: Callable[[Voter], Awaitable[T]], key: Callable[[T], Hashable]
