@@ -1,108 +1,144 @@
 """Connections belong to one event loop, but a store may be used in many."""
 
 import asyncio
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from aioelect._util.tasks import Signal, spawn
 
 T = TypeVar("T")
 
+_shutdown_hooks: set[AsyncGenerator[None, None]] = set()  # the event loop holds its generators only weakly
 
-@dataclass(eq=False)
-class _Open(Generic[T]):
-    resource: T
-    lifetime: AsyncGenerator[None, None]
-    users: int = 0
-    used: bool = True  # since the last look
-    abandoned: Signal = field(default_factory=Signal)
 
-    def abandon(self) -> None:
-        self.used = False
-        self.abandoned.notify()
+def on_loop_shutdown(callback: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
+    """Await `callback` at the end of `asyncio.run()`, after all tasks have finished.
 
-    def __enter__(self) -> T:
-        self.users += 1
-        return self.resource
+    asyncio has no shutdown hook, and a task can't serve as one: all tasks are cancelled at once, while some of them
+    still have locks to release. However, the loop closes unfinished async generators after the last task has ended.
 
-    def __exit__(self, *_: object) -> None:
-        self.users -= 1
-        self.used = True
+    Returns:
+        A function that runs the callback early. Either way, the callback runs only once.
+    """
+
+    async def run_when_closed() -> AsyncGenerator[None, None]:
+        try:
+            yield
+        finally:
+            _shutdown_hooks.discard(generator)
+            await callback()
+
+    generator = run_when_closed()
+    _shutdown_hooks.add(generator)
+    with suppress(StopIteration):  # advancing the generator to its `yield` registers it with the running loop
+        generator.asend(None).send(None)
+    return generator.aclose
 
 
 class PerLoop(Generic[T]):
-    """Keeps one resource for each event loop, and closes it when it is idle or `asyncio.run()` ends.
+    """Keeps one resource for each event loop.
+
+    A resource is closed when it is idle, when `asyncio.run()` ends, and when this object is garbage-collected together
+    with its store. For the last of these to work, neither the resource nor `close` may refer to the store.
 
     Args:
-        make: returns a new resource, without I/O.
-        close: closes it, promptly even if the server is silent. It must be safe to repeat.
-        idle: the resource is closed after one to two times this many seconds without use.
+        make: returns a new resource, without I/O. If it doesn't refer to the store either, there is no reference cycle,
+            and the resource is closed as soon as the store is dropped.
+        close: closes a resource, promptly even if the server is silent. It must be safe to repeat.
+        idle: a resource is closed after one to two times this many seconds without use.
     """
 
     def __init__(self, make: Callable[[], T], close: Callable[[T], Awaitable[object]], *, idle: float = 10.0) -> None:
         self._make = make
         self._close = close
         self._idle = idle
-        self._open: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
-        self._retired: dict[_Open[T], asyncio.AbstractEventLoop] = {}
+        self._current: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
+        self._open: set[_Open[T]] = set()  # includes the retired resources
+        # Not at exit: an exit handler may still release a lock, and by then no host name can be looked up.
+        weakref.finalize(self, _abandon_all, self._open).atexit = False
 
-    def use(self) -> _Open[T]:
-        """Give the resource of the running loop. It doesn't count as idle during the `with` block."""
+    def use(self) -> "_Open[T]":
+        """Return a context manager for the running loop's resource, which is not idle during the `with` block."""
         loop = asyncio.get_running_loop()
-        if loop not in self._open:
-            self._open[loop] = _Open(self._make(), self._lifetime(loop))
-            # Run it up to its `yield`. From then on the loop knows it, and closes it after the last task has ended.
-            with suppress(StopIteration):
-                self._open[loop].lifetime.asend(None).send(None)
-        return self._open[loop]
+        if loop not in self._current:
+            current, all_open = self._current, self._open  # `forget` must not keep `self` alive
+
+            def forget() -> None:
+                all_open.remove(entry)
+                if current.get(loop) is entry:
+                    del current[loop]
+
+            entry = current[loop] = _Open(self._make(), self._close, self._idle, forget)
+            all_open.add(entry)
+        return self._current[loop]
 
     def peek(self) -> T | None:
         """Return the resource of the running loop, if it is open."""
-        entry = self._open.get(asyncio.get_running_loop())
+        entry = self._current.get(asyncio.get_running_loop())
         return entry.resource if entry else None
 
     def retire(self, resource: T) -> None:
         """Give later users a new resource. This one stays open until it is idle."""
         if self.peek() is resource:
-            loop = asyncio.get_running_loop()
-            self._retired[self._open.pop(loop)] = loop
-
-    def abandon(self) -> None:
-        """Close the resources without waiting until they are idle. A finalizer may call this, in any thread."""
-        for loop, entry in self._open.copy().items():
-            with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(entry.abandon)
+            del self._current[asyncio.get_running_loop()]
 
     async def aclose(self) -> None:
         """Close the resources of the running loop. The next use makes a new one."""
-        loop = asyncio.get_running_loop()
-        if entry := self._open.get(loop):
-            await entry.lifetime.aclose()
-        for entry in list(self._retired):
-            if self._retired.get(entry) is loop:
-                await entry.lifetime.aclose()
+        for entry in self._open.copy():
+            if entry.loop is asyncio.get_running_loop() and entry in self._open:
+                await entry.aclose()
 
-    async def _lifetime(self, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
-        """A generator, not a task: `asyncio.run()` cancels all tasks at once, and some still have locks to release."""
-        entry = self._open[loop]
-        reaper = spawn(self._close_when_idle(entry))
+
+class _Open(Generic[T]):
+    """An open resource. It counts its users, and closes itself when it has had none for a while."""
+
+    def __init__(
+        self, resource: T, close: Callable[[T], Awaitable[object]], idle: float, on_close: Callable[[], None]
+    ) -> None:
+        self.resource = resource
+        self.loop = asyncio.get_running_loop()
+        self.aclose = on_loop_shutdown(self._shut_down)
+        self._close = close
+        self._on_close = on_close
+        self._users = 0
+        self._recently_used = True
+        self._abandoned = Signal()
+        self._idle_task = spawn(self._close_when_idle(idle))
+
+    def __enter__(self) -> T:
+        self._users += 1
+        return self.resource
+
+    def __exit__(self, *_: object) -> None:
+        self._users -= 1
+        self._recently_used = True
+
+    def abandon(self) -> None:
+        """Close the resource now, unless it is in use."""
+        self._recently_used = False
+        self._abandoned.notify()
+
+    async def _close_when_idle(self, idle: float) -> None:
+        while self._users or self._recently_used:
+            self._recently_used = False
+            await self._abandoned.wait(idle)
+        await self.aclose()
+
+    async def _shut_down(self) -> None:
+        self._on_close()
+        if self._idle_task is not asyncio.current_task():
+            self._idle_task.cancel()
         try:
-            yield
-        finally:
-            if not self._retired.pop(entry, None):
-                del self._open[loop]
-            if reaper is not asyncio.current_task():
-                reaper.cancel()
-            try:
-                await self._close(entry.resource)
-            except asyncio.CancelledError:  # `asyncio.run()` may be ending, and nobody else would finish this
-                await self._close(entry.resource)
-                raise
+            await self._close(self.resource)
+        except asyncio.CancelledError:  # `asyncio.run()` may be ending, and nobody else would finish this
+            await self._close(self.resource)
+            raise
 
-    async def _close_when_idle(self, entry: _Open[T]) -> None:
-        while entry.users or entry.used:
-            entry.used = False
-            await entry.abandoned.wait(self._idle)
-        await entry.lifetime.aclose()
+
+def _abandon_all(entries: set[_Open[T]]) -> None:
+    # The garbage collector may call this in any thread.
+    for entry in entries.copy():
+        with suppress(RuntimeError):  # the loop is closed
+            entry.loop.call_soon_threadsafe(entry.abandon)

@@ -11,7 +11,7 @@ import asyncpg
 import pytest
 
 from aioelect import ConfigurationError, FencedLock, Lease, StoreError, StoreRejected, StoreUnavailable
-from aioelect.stores import Claim, Granted, Held, PostgresStore
+from aioelect.stores import AdvisoryStore, Claim, Granted, Held, PostgresStore, Store
 from support.pgbouncer import pgbouncer, via
 from support.postgres import Postgres, execute, hanging, sessions
 from support.proxy import Proxy
@@ -265,6 +265,14 @@ def test_connections_end_with_their_loop(store: PostgresStore, postgres: str) ->
 
     for _ in range(2):
         asyncio.run(main())
+
+
+@pytest.mark.parametrize("store_class", [PostgresStore, AdvisoryStore])
+async def test_a_store_per_request_leaves_no_connections(postgres: str, store_class: Callable[[str], Store]) -> None:
+    for _ in range(10):
+        async with FencedLock(store_class(postgres), "a", ttl=300):
+            pass
+    await eventually(lambda: not sessions(postgres), 9)  # sooner than if the connections were only idle
 
 
 @pytest.mark.parametrize("shared", [1, 3])

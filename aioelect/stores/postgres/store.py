@@ -4,6 +4,7 @@ import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from importlib import resources
 
 import asyncpg
@@ -52,7 +53,7 @@ class PostgresStore:
             )
         self._schema = schema
         self._highest_token = 0
-        self._databases = PerLoop(lambda: Database(dsn, options, schema, self.ddl), Database.aclose)
+        self._databases = PerLoop(partial(Database, dsn, options, schema, self.ddl), Database.aclose)
 
     def __repr__(self) -> str:
         return f"<PostgresStore schema={self._schema!r}>"

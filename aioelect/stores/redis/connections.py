@@ -1,7 +1,6 @@
 """Commands and messages for any kind of client, in any event loop."""
 
 import random
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -29,9 +28,6 @@ class Connections:
         connector, make_router = _topology(client)
         self.db = connector.db
         self._open = PerLoop(lambda: _Open(connector, make_router()), _Open.aclose)
-        # With a new client for each request, idle connections would soon use up the file descriptors.
-        # Not at exit: an exit handler may still release a lock, and by then no host name can be looked up.
-        weakref.finalize(self, self._open.abandon).atexit = False
 
     async def execute(self, key: str, *commands: Command, timeout: float) -> list[object]:
         """Send commands in one round trip to the server that has `key`, and return their replies.

@@ -1,0 +1,61 @@
+"""When the connections of a store are closed."""
+
+import asyncio
+
+from aioelect.stores._per_loop import PerLoop, on_loop_shutdown
+from support.wait import eventually
+
+
+class Resource:
+    closed = False
+
+    async def aclose(self) -> None:
+        self.closed = True
+
+
+def test_shutdown_callback_runs_after_the_cleanup_of_tasks() -> None:
+    order: list[str] = []
+
+    async def callback() -> None:
+        order.append("callback")
+
+    async def work() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)
+            order.append("cleanup")
+
+    async def main() -> asyncio.Task[None]:
+        on_loop_shutdown(callback)
+        return asyncio.create_task(work())
+
+    asyncio.run(main())
+    assert order == ["cleanup", "callback"]
+
+
+async def test_resource_is_closed_when_its_owner_is_dropped() -> None:
+    resources = PerLoop(Resource, Resource.aclose, idle=600)
+    with resources.use() as resource:
+        await asyncio.sleep(0)
+    del resources
+    await eventually(lambda: resource.closed)
+
+
+async def test_resource_is_closed_only_when_it_is_idle() -> None:
+    resources = PerLoop(Resource, Resource.aclose, idle=0.001)
+    with resources.use() as resource:
+        await asyncio.sleep(0.02)
+        assert not resource.closed
+    await eventually(lambda: resource.closed)
+    assert resources.peek() is None
+
+
+async def test_aclose_includes_retired_resources() -> None:
+    resources = PerLoop(Resource, Resource.aclose, idle=600)
+    with resources.use() as old:
+        resources.retire(old)
+    with resources.use() as new:
+        assert new is not old
+    await resources.aclose()
+    assert old.closed and new.closed
