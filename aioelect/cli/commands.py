@@ -12,7 +12,7 @@ from aioelect.cli.exits import Exit, exit_code
 from aioelect.cli.jobs import jobs
 from aioelect.cli.locks import ls, show, step_down, watch
 from aioelect.cli.output import warn
-from aioelect.cli.passwords import hide_arguments, masked
+from aioelect.cli.passwords import masked
 from aioelect.cli.release import release
 from aioelect.cli.run.command import run
 
@@ -30,7 +30,7 @@ def run_command_line() -> int:
     """Run the chosen command, and return its exit code."""
     logging.basicConfig(format="aioelect: %(message)s")
     try:
-        code = cli.main(hide_arguments(), prog_name="aioelect", standalone_mode=False) or 0
+        code = cli.main(prog_name="aioelect", standalone_mode=False) or 0
     except click.UsageError as error:
         click.echo(masked(error.format_message()), err=True)
         return Exit.USAGE  # not click's 2, which many commands under `run` use themselves

@@ -13,12 +13,11 @@ _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 store_option = click.option(
     "--store",
-    "--redis",
     "url",
     metavar="URL",
-    envvar=["AIOELECT_STORE", "AIOELECT_REDIS"],  # the second is its name in 0.1
+    envvar="AIOELECT_STORE",
     default="redis://localhost",
-    help="The address of Redis, PostgreSQL, etcd or Kubernetes. Also from AIOELECT_STORE.",
+    help="The address of Redis, PostgreSQL, etcd or Kubernetes. If it has a password, set AIOELECT_STORE instead.",
 )
 prefix_option = click.option(
     "--prefix", default=DEFAULT_PREFIX, help="The prefix of the keys; in PostgreSQL, the schema."

@@ -72,13 +72,18 @@ async def test_bad_url(url: str, why: str) -> None:
     assert "secret" not in str(caught.value)
 
 
-async def test_password_stays_hidden(shell: Shell, own_server: Server) -> None:
+async def test_error_does_not_show_the_password(shell: Shell, own_server: Server) -> None:
     url = own_server.url.replace("://", "://me:hunter2@")
     assert "hunter2" not in (await shell.call("run", "--store", url, "job", "--", "true", code=77)).err
+
+
+async def test_password_from_the_environment_stays_out_of_the_process_list(shell: Shell, own_server: Server) -> None:
     own_server.call("ACL", "SETUSER", "me", "on", ">hunter2", "~*", "&*", "+@all")
-    run = shell.aioelect("run", "--store", url, "job", "--", "sh", "-c", "env; echo that is all; read line")
-    await run.says("that is all")
-    assert "hunter2" not in run.out + "".join(run.family().values())
+    url = own_server.url.replace("://", "://me:hunter2@")
+    run = shell.aioelect("run", "job", "--", "sh", "-c", "echo started; read line", AIOELECT_STORE=url)
+    await run.says("started")
+    assert "user=me" in str(own_server.call("CLIENT", "LIST"))
+    assert "hunter2" not in "".join(run.family().values())
 
 
 @pytest.mark.parametrize(("module", "extra"), [("click", "[cli]"), ("asyncpg", "[postgres]")])

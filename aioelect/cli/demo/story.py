@@ -31,7 +31,7 @@ class TooBusy(StepFailed):
 
 
 @click.command()
-@click.option("--store", "--redis", "url", metavar="URL", help="Use this Redis instead of starting a server.")
+@click.option("--store", "url", metavar="URL", help="Use this Redis instead of starting a server.")
 def demo(url: str | None) -> None:
     """Watch an election, a deploy, a crash and a late write.
 
