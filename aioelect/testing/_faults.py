@@ -12,7 +12,7 @@ from typing import TypeVar, get_args
 from aioelect._arguments import StoreLike, open_store
 from aioelect._core.permits import permit_name
 from aioelect._core.records import record_store
-from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._core.store import BoundedStore, Claim, Granted, Held, Hint, Holder
 from aioelect._core.term import LockTerm
 from aioelect._protocols import Term
 from aioelect._util import clock, validation
@@ -44,7 +44,7 @@ class Faults:
         prefix: as for `FencedLock`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> faults = Faults(redis)
@@ -56,27 +56,34 @@ class Faults:
 
     def __init__(self, store: StoreLike, *, prefix: str | None = None) -> None:
         self._store = record_store(open_store(store, prefix), "Faults")
+        if isinstance(self._store, BoundedStore):  # not a property, which would make every `Faults` a `BoundedStore`
+            self.max_in_flight = self._store.max_in_flight
         self._partitioned = False
-        self._there = self._back = 0.0
+        self._request_delay = self._reply_delay = 0.0
         self._faults: list[_Fault] = []
         self._hints: list[Hint] = []
 
     def partition(self) -> None:
-        """Let nothing through, in either direction, until `heal()`. Requests time out."""
+        """Block all traffic in both directions until `heal()`, so that requests time out."""
         self._partitioned = True
 
-    def delay(self, there: Duration, back: Duration | None = None) -> None:
-        """Delay requests by `there` seconds, and replies by `back` (default: the same), until `heal()`."""
-        self._there = validation.seconds("there", there)
-        self._back = self._there if back is None else validation.seconds("back", back)
+    def delay(self, request: Duration, reply: Duration | None = None) -> None:
+        """Add latency until `heal()`.
+
+        Args:
+            request: seconds or timedelta that each request takes to reach the store.
+            reply: seconds or timedelta that each reply takes to come back. Default: the same as `request`.
+        """
+        self._request_delay = validation.seconds("request", request)
+        self._reply_delay = self._request_delay if reply is None else validation.seconds("reply", reply)
 
     def fail_next(self, count: int = 1, *, request: Request | None = None, error: Exception | None = None) -> None:
         """Make the next requests fail at once, without being carried out.
 
         Args:
-            count: how many.
+            count: the number of requests that fail.
             request: only "acquire", "renew", "release", "holder" or "record". Default: any.
-            error: what they raise. Default: `StoreUnavailable`.
+            error: the exception that they raise. Default: `StoreUnavailable`.
         """
         self._add(_Fault(request, count, error or StoreUnavailable("a simulated failure", reason="connection")))
 
@@ -87,7 +94,7 @@ class Faults:
     def heal(self) -> None:
         """End all faults."""
         self._partitioned = False
-        self._there = self._back = 0.0
+        self._request_delay = self._reply_delay = 0.0
         self._faults.clear()
         for hint in self._hints:
             hint(0)
@@ -96,8 +103,8 @@ class Faults:
         """Take a lock away, as a failover or an eviction does, and let its term find out if it can reach the store.
 
         Args:
-            term: of a lock or elector on this store.
-            to: the identity of somebody who takes the name for one ttl. Default: nobody.
+            term: the term of an async lock or elector on this store.
+            to: the identity of another holder, which takes the lock for one ttl. By default the lock is left free.
         """
         if not isinstance(term, LockTerm):
             raise validation.invalid_argument("term", term, "a term of an async lock or elector")
@@ -159,16 +166,16 @@ class Faults:
         raise StoreUnavailable(f"no reply from the store within {timeout:.3g} s", reason="timeout")
 
     async def _travel(self, call: Callable[..., Awaitable[T]]) -> T:
-        await asyncio.sleep(self._there)
+        await asyncio.sleep(self._request_delay)
         reply = await call(timeout=_TIMEOUT)
-        await asyncio.sleep(self._back)
+        await asyncio.sleep(self._reply_delay)
         return reply
 
     @contextmanager
     def _watch(self, watch: Callable[[Hint], AbstractContextManager[object]], hint: Hint) -> Iterator[None]:
         def deliver(seconds: float) -> None:
             if not self._partitioned:
-                hint(seconds + self._back)
+                hint(seconds + self._reply_delay)
 
         self._hints.append(hint)
         try:

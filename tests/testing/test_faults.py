@@ -1,0 +1,32 @@
+"""`Faults`, the simulated network between an instance and its store."""
+
+import asyncio
+
+from aioelect.stores import BoundedStore, MemoryStore
+from aioelect.testing import Faults, virtual_time
+from support.virtual import stopwatch
+
+
+class SmallStore(MemoryStore):
+    max_in_flight = 4
+
+
+def test_request_limit_of_the_wrapped_store_is_kept() -> None:
+    faults = Faults(SmallStore())
+    assert isinstance(faults, BoundedStore) and faults.max_in_flight == 4
+
+
+def test_no_request_limit_is_added() -> None:
+    assert not isinstance(Faults(MemoryStore()), BoundedStore)
+
+
+@virtual_time
+async def test_request_and_reply_are_delayed_separately() -> None:
+    faults, elapsed = Faults(store := MemoryStore()), stopwatch()
+    faults.delay(request=1, reply=3)
+    write = asyncio.create_task(faults.write_record("a", "value", expected=None, timeout=10))
+    await asyncio.sleep(0.9)
+    assert await store.read_record("a", timeout=1) is None
+    await asyncio.sleep(0.2)
+    assert await store.read_record("a", timeout=1) == "value"
+    assert await write and elapsed() == 4
