@@ -43,7 +43,7 @@ asyncio.run(main())""",
     "locked(": "from fastapi.testclient import TestClient; TestClient(app).post('/orders/7/pay').raise_for_status()",
     "def refund(": """
 with create_engine("postgresql+psycopg://localhost/app").begin() as connection:
-    connection.exec_driver_sql("CREATE TABLE orders (id INT, paid INT);" + aioelect.fencing.fence_table())
+    connection.exec_driver_sql("CREATE TABLE orders (id INT, paid INT);" + aioelect.fencing.fence_table_sql())
 refund(7)""",
     "def post_worker_init(": """
 import aioelect.blocking

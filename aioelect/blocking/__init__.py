@@ -8,7 +8,7 @@ matters, and fence your writes. Of a `Term`, you can use the properties, `remain
 """
 
 from aioelect.blocking._elector import Elector
+from aioelect.blocking._guard import PostgresGuard
 from aioelect.blocking._lock import FencedLock, Semaphore
-from aioelect.fencing._blocking import PostgresGuard
 
 __all__ = ["Elector", "FencedLock", "PostgresGuard", "Semaphore"]

@@ -61,7 +61,7 @@ class Fence:
             if refused := stale_token(error):
                 raise refused from error
             if sqlstate(error) == _NO_TABLE and not self._admitted:
-                message = f"there is no table {self._table}: create it with add_fence_table() or fence_table()"
+                message = f"there is no table {self._table}: create it with add_fence_table() or fence_table_sql()"
                 raise ConfigurationError(message, reason="table") from error
             if sqlstate(error).startswith(_ENDED_BY_SERVER) and clock.now() >= self._deadline:
                 self.check()

@@ -29,7 +29,7 @@ def add_fence_table(metadata: "MetaData", table: str = "aioelect_fence") -> "Tab
     )
 
 
-def fence_table(table: str = "aioelect_fence") -> str:
+def fence_table_sql(table: str = "aioelect_fence") -> str:
     """Return the SQL that creates the fence table, where guarded transactions keep each resource's newest token."""
     return f"""\
 CREATE TABLE IF NOT EXISTS {identifier("table", table)} (

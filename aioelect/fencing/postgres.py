@@ -40,7 +40,7 @@ class PostgresGuard(Generic[T]):
         target: SQLAlchemy's `async_sessionmaker` (recommended), `AsyncSession`, `AsyncEngine` or `AsyncConnection`,
             which may be on SQLite in tests; or an async pool or connection of asyncpg or psycopg. For sync sessions,
             see `aioelect.blocking.PostgresGuard`.
-        table: the fence table; see `add_fence_table` and `fence_table`.
+        table: the fence table; see `add_fence_table` and `fence_table_sql`.
 
     Raises:
         ConfigurationError: an argument is refused.

@@ -8,7 +8,7 @@ from aioelect._protocols import Term
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers.base import already_in_transaction
 from aioelect.fencing._fence import Fence
-from aioelect.fencing._schema import fence_table
+from aioelect.fencing._schema import fence_table_sql
 from aioelect.fencing._tokens import refuse_stale, token_of
 
 
@@ -34,7 +34,7 @@ class SqliteGuard:
     def __init__(self, connection: sqlite3.Connection, *, table: str = "aioelect_fence") -> None:
         self._connection = connection
         self._table = _sql.identifier("table", table)
-        self._create_table = fence_table(table)
+        self._create_table = fence_table_sql(table)
 
     def update(
         self,

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload, sessionmaker
 
 from aioelect import ConfigurationError, FencedLock, NotHeld, StaleToken, blocking
-from aioelect.fencing import PostgresGuard, TransactionTimeout, add_fence_table, fence_table
+from aioelect.fencing import PostgresGuard, TransactionTimeout, add_fence_table, fence_table_sql
 from aioelect.stores import MemoryStore
 
 Sessions = async_sessionmaker[AsyncSession]
@@ -225,5 +225,5 @@ def test_alembic(postgres: str) -> None:
         assert [(step, table.name) for step, table in compare_metadata(context, metadata)] == [
             ("add_table", "aioelect_fence")
         ]
-        connection.execute(text(fence_table()))
+        connection.execute(text(fence_table_sql()))
         assert compare_metadata(context, metadata) == []

@@ -226,7 +226,7 @@ async def test_open_transaction_is_refused(guard: Guard) -> None:
 
 @pools
 async def test_missing_fence_table(target: Any) -> None:
-    with pytest.raises(ConfigurationError, match="fence_table"):
+    with pytest.raises(ConfigurationError, match="fence_table_sql"):
         await PostgresGuard(target, table="missing").admit("stock", 1)
 
 

@@ -1,4 +1,4 @@
-"""Fencing for SQLAlchemy's sync sessions. `aioelect.blocking` exports it."""
+"""Fencing for SQLAlchemy's sync sessions."""
 
 # ruff: noqa: PLC0415 - SQLAlchemy is optional
 
