@@ -14,9 +14,10 @@ from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.events import Kind, Listener
 from aioelect.metrics import default_listeners
+from aioelect.stores._urls import from_url, stores_at
 from aioelect.stores.redis import store_for, stores_of
 
-StoreLike = Redis | RedisCluster | Store
+StoreLike = str | Redis | RedisCluster | Store
 
 _SHUTDOWN_TIMEOUT = 8.0  # Kubernetes gives a pod 30 s for its whole shutdown, and Docker 10 s
 
@@ -42,7 +43,7 @@ def make_settings(
     if min_hold > ttl:
         raise validation.invalid_argument("min_hold", min_hold, f"at most the ttl, {ttl:g} s")
     opened = open_store(store, prefix)
-    if opened is store and isinstance(opened, LimitedStore):
+    if not isinstance(store, (Redis, RedisCluster)) and isinstance(opened, LimitedStore):
         opened.check_ttl(ttl)
     if tokens is not None:
         validation.function("tokens", tokens)
@@ -64,23 +65,25 @@ def make_settings(
 
 
 def open_store(store: object, prefix: str | None = None) -> Store:
-    """Return the store of a Redis client, or a store as it is."""
+    """Return the store of a URL or a Redis client, or a store as it is."""
+    if isinstance(store, str):
+        return from_url(store, prefix=prefix)
     if isinstance(store, (Redis, RedisCluster)):
         return store_for(store, "aioelect" if prefix is None else validation.name("prefix", prefix))
     if isinstance(store, (redis.Redis, redis.RedisCluster)):
         message = "store is a blocking Redis client: pass one from redis.asyncio, or use aioelect.blocking"
         raise ConfigurationError(message, reason="store")
-    if not isinstance(store, Store):  # its value is not shown, since a URL may contain a password
-        message = f"store is a {type(store).__name__}: pass a redis.asyncio client, or a store from aioelect.stores"
+    if not isinstance(store, Store):  # its value is not shown, since it may contain a password
+        message = f"store is a {type(store).__name__}: pass a URL as a str, a redis.asyncio client or a store"
         raise ConfigurationError(message, reason="store")
     if prefix is not None:
-        message = f"prefix={prefix!r} applies only to a Redis client: pass it to the store instead"
+        message = f"prefix={prefix!r} applies only to a URL or a Redis client: pass it to the store instead"
         raise ConfigurationError(message, reason="prefix")
     return store
 
 
 async def aclose(store: StoreLike) -> None:
-    """Close the connections that aioelect has opened for a client or store in the running event loop.
+    """Close the connections that aioelect has opened for a URL, client or store in the running event loop.
 
     This is optional: they close by themselves when they are unused, and at the end of `asyncio.run()`. It first waits
     up to 2 s for releases that are under way. Your own client stays open, and you may use it with aioelect again.
@@ -88,7 +91,10 @@ async def aclose(store: StoreLike) -> None:
     Examples:
         >>> await aclose(redis)
     """
-    stores = list[Store](stores_of(store) if isinstance(store, (Redis, RedisCluster)) else [open_store(store)])
+    if isinstance(store, str):
+        stores = stores_at(store)
+    else:
+        stores = list[Store](stores_of(store) if isinstance(store, (Redis, RedisCluster)) else [open_store(store)])
     for opened in stores:
         await wait_for_releases(opened)
     for opened in stores:

@@ -40,7 +40,7 @@ def locked(
     and 503 if the lock is lost, the store fails or a guard refuses a write. An invalid name gives 422.
 
     Args:
-        store: a client or a store, or a FastAPI dependency that gives one.
+        store: a URL, a client or a store, or a FastAPI dependency that gives one.
         name: a fixed name, or a FastAPI dependency that returns the name. Annotate its parameters as in the route, so
             that "/orders/7" and "/orders/07" share a lock.
         ttl, wait, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`, but `wait` is 5 s by default.

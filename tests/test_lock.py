@@ -33,7 +33,7 @@ from support.virtual import forever, is_held, stopwatch
     [
         *[("ttl", value) for value in (0.01, 1e9, float("nan"), "15", True, timedelta(0))],
         *[("name", value) for value in ("", "a{b}", "a\n", "ä" * 101, "\ud800", 7)],
-        *[("store", value) for value in (redis.Redis(), "redis://:secret@host")],
+        *[("store", value) for value in (redis.Redis(), "http://:secret@host")],
         ("wait", -1),
         ("min_hold", 16),
         ("identity", ""),

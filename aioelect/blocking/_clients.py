@@ -1,4 +1,4 @@
-"""From a URL or a blocking Redis client to an async client of the same server."""
+"""Converts a blocking Redis client to an async client of the same server."""
 
 import functools
 import inspect
@@ -11,7 +11,7 @@ import redis.sentinel
 from aioelect._arguments import StoreLike
 from aioelect.errors import ConfigurationError
 
-BlockingStoreLike = str | redis.Redis | StoreLike
+BlockingStoreLike = redis.Redis | StoreLike
 
 _CONNECTIONS: dict[type, type[redis.asyncio.connection.AbstractConnection]] = {
     redis.Connection: redis.asyncio.Connection,
@@ -25,8 +25,6 @@ _SYNC_ONLY = ("retry", "parser_class", "event_dispatcher", "maint", "oss_cluster
 
 def async_store(store: BlockingStoreLike | redis.RedisCluster) -> StoreLike:
     """Return what the async classes take as their `store`."""
-    if isinstance(store, str):
-        return _from_url(store)
     if isinstance(store, redis.Redis):
         return _from_pool(store.connection_pool)
     if isinstance(store, redis.RedisCluster):
@@ -35,15 +33,6 @@ def async_store(store: BlockingStoreLike | redis.RedisCluster) -> StoreLike:
 
 
 # Cached, so that locks that are made for each request share their connections.
-@functools.lru_cache
-def _from_url(url: str) -> redis.asyncio.Redis:
-    try:
-        return redis.asyncio.Redis.from_url(url)
-    except ValueError:  # its text may contain a part of the password
-        message = "store is not a valid Redis URL: pass one like redis://localhost, or a store from aioelect.stores"
-        raise ConfigurationError(message, reason="store") from None
-
-
 @functools.lru_cache
 def _from_pool(pool: redis.ConnectionPool) -> redis.asyncio.Redis:
     connection = _CONNECTIONS.get(pool.connection_class)

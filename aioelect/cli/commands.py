@@ -6,13 +6,13 @@ import signal
 import click
 
 from aioelect import AioelectError, __version__
+from aioelect._util.passwords import masked
 from aioelect.cli.demo.story import demo
 from aioelect.cli.doctor import doctor
 from aioelect.cli.exits import Exit, exit_code
 from aioelect.cli.jobs import jobs
 from aioelect.cli.locks import ls, show, step_down, watch
 from aioelect.cli.output import warn
-from aioelect.cli.passwords import masked
 from aioelect.cli.release import release
 from aioelect.cli.run.command import run
 

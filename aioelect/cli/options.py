@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import click
 
-from aioelect.cli.address import DEFAULT_PREFIX, open_store
+from aioelect.cli.address import open_store
+from aioelect.stores._urls import DEFAULT_PREFIX
 
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 

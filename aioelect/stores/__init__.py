@@ -1,4 +1,4 @@
-"""The stores, and the protocol for writing your own. Pass a store wherever a Redis client goes."""
+"""The stores, and the protocol for writing your own. A store is accepted wherever a URL or a Redis client is."""
 
 import importlib
 from typing import TYPE_CHECKING
@@ -17,6 +17,7 @@ from aioelect._core.store import (
     RecordStore,
     Store,
 )
+from aioelect.stores._urls import from_url
 from aioelect.stores.memory import MemoryStore
 from aioelect.stores.redis import RedisStore
 from aioelect.stores.redis.quorum import QuorumStore
@@ -41,6 +42,7 @@ __all__ = [
     "RecordStore",
     "RedisStore",
     "Store",
+    "from_url",
 ]
 
 # These need an optional dependency. Each folder has the name of its extra.

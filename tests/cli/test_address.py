@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-from aioelect import ConfigurationError
-from aioelect.cli.address import open_store
 from support.commands import AIOELECT, Shell
 from support.etcd import Etcd
 from support.kubernetes import Kubernetes
@@ -40,36 +38,12 @@ async def test_etcd(shell: Shell, etcd: Etcd, name: str) -> None:
     await check_commands(shell, "etcd://" + ",".join(url.removeprefix("http://") for url in etcd.urls), name)
 
 
-async def test_default_port_of_etcd() -> None:
-    async with open_store("etcd://a,b:7,[::1]/") as store:
-        assert "http://a:2379 http://b:7 http://[::1]:2379" in repr(store)
-
-
 @pytest.mark.timeout(180)
 async def test_kubernetes(shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     assert "nobody holds" in (await shell.call("show", name, "--store=kubernetes://")).out
     kubernetes.allow("list")
     await check_commands(shell, f"kubernetes://{kubernetes.namespace}", name)
-
-
-@pytest.mark.parametrize(
-    ("url", "why"),
-    [
-        ("http://:secret@host", "scheme"),
-        ("host=db password=secret", "scheme"),
-        ("redis://:secret/x@host", "%2F"),
-        ("redis://me@home:secret@host/jobs", "number of a database"),
-        ("redis://host?password=secret&typo=1", "typo"),
-        ("redis+sentinel://host?sentinel_password=secret", "SERVICE"),
-        ("redis+cluster://:secret@host:6379/1", "cluster"),
-    ],
-)
-async def test_bad_url(url: str, why: str) -> None:
-    with pytest.raises(ConfigurationError, match=why) as caught:
-        async with open_store(url):
-            pass
-    assert "secret" not in str(caught.value)
 
 
 async def test_error_does_not_show_the_password(shell: Shell, own_server: Server) -> None:

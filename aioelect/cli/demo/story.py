@@ -13,9 +13,9 @@ from functools import partial
 import click
 
 from aioelect import FencedLock
+from aioelect._util.passwords import masked
 from aioelect.cli.address import open_store
 from aioelect.cli.demo.processes import Processes, Report, StepFailed
-from aioelect.cli.passwords import masked
 from aioelect.testing._embedded import embedded_server
 from aioelect.testing._workspace import Workspace, temporary_workspace
 

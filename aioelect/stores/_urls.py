@@ -1,0 +1,134 @@
+"""Builds a store from a URL. To add a scheme, write a function like `_etcd` and list it in `_SCHEMES`."""
+
+import functools
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+from urllib.parse import unquote
+from weakref import WeakValueDictionary
+
+from aioelect._core.store import Store
+from aioelect._util import validation
+from aioelect.errors import ConfigurationError
+from aioelect.stores.redis import RedisStore
+from aioelect.stores.redis import url as redis_url
+
+DEFAULT_PREFIX = "aioelect"
+
+_HOST = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(?::(\d+))?")
+
+_stores: WeakValueDictionary[tuple[str, str], Store] = WeakValueDictionary()
+
+
+def from_url(url: str, *, prefix: str | None = None) -> Store:
+    """Return the store at a URL. Every class that takes a store calls this function when it is given a URL.
+
+    Calls with the same URL and prefix return the same store, so they share its connections. A store is kept while
+    something refers to it, or while it is among the 32 most recently requested. No connection is opened before the
+    first request, and a forked child opens its own.
+
+    Args:
+        url: one of the [store URLs](../stores/index.md#urls), such as "redis://localhost".
+        prefix: the prefix of all keys; on PostgreSQL, the schema. Default: "aioelect".
+
+    Raises:
+        ConfigurationError: If the URL is invalid, or if its store needs an extra that is not installed. The message
+            never contains a password.
+
+    Examples:
+        >>> from_url("redis://localhost") is from_url("redis://localhost")
+        True
+    """
+    if not isinstance(url, str):
+        raise _invalid(f"must be a URL in a str, not a {type(url).__name__}")
+    return _shared_store(url, DEFAULT_PREFIX if prefix is None else validation.name("prefix", prefix))
+
+
+def stores_at(url: str) -> list[Store]:
+    """Return the stores that exist for a URL, one for each prefix."""
+    return [store for (known_url, _), store in _stores.copy().items() if known_url == url]
+
+
+# The cache keeps recent stores alive, so that a lock that is created for each web request reuses the connections.
+@functools.lru_cache(maxsize=32)
+def _shared_store(url: str, prefix: str) -> Store:
+    return _stores.get((url, prefix)) or _stores.setdefault((url, prefix), _new_store(url, prefix))
+
+
+def _new_store(url: str, prefix: str) -> Store:
+    found = re.match(r"([a-z][a-z0-9+]*)://", url)
+    if not found:
+        raise _invalid("is not a URL: pass one like 'redis://localhost'")
+    scheme = re.sub(r"^(postgres|postgresql)\+.*", r"\1", found[1])  # SQLAlchemy's URLs also name a driver
+    if scheme not in _SCHEMES:
+        raise _invalid(f"has the unknown scheme {scheme!r}: use one of {', '.join(_SCHEMES)}")
+    build = _SCHEMES[scheme]
+    try:
+        return build(url, prefix)
+    except ModuleNotFoundError as error:
+        extra = build.__name__.removeprefix("_")
+        raise _invalid(f"needs the package {error.name}: install aioelect with the extra [{extra}]") from None
+
+
+def _redis(url: str, prefix: str) -> Store:
+    return RedisStore(redis_url.client_from_url(url), prefix=prefix)
+
+
+def _postgres(url: str, prefix: str) -> Store:
+    from aioelect.stores.postgres import PostgresStore
+
+    return PostgresStore(url, schema=prefix)
+
+
+def _etcd(url: str, prefix: str) -> Store:
+    from aioelect.stores.etcd import EtcdStore
+
+    servers = _parse_servers(url, default_port=2379)
+    urls = [f"{'https' if url.startswith('etcds:') else 'http'}://{address}" for address in servers.addresses]
+    return EtcdStore(urls, user=servers.user, password=servers.password, prefix=prefix)
+
+
+def _kubernetes(url: str, prefix: str) -> Store:
+    from aioelect.stores.kubernetes import KubernetesStore
+
+    if prefix != DEFAULT_PREFIX:
+        raise validation.invalid_argument("prefix", prefix, "no prefix on Kubernetes; use another namespace instead")
+    found = re.fullmatch(r"kubernetes://([\w-]*)/?", url)
+    if not found:
+        raise _invalid("is not a valid URL: expected kubernetes://[NAMESPACE]")
+    return KubernetesStore(namespace=found[1] or None)
+
+
+# Each function is named after the extra that it needs, and imports its store only when it is called.
+_SCHEMES: dict[str, Callable[[str, str], Store]] = {
+    **dict.fromkeys(redis_url.SCHEMES, _redis),
+    "postgresql": _postgres,
+    "postgres": _postgres,
+    "etcd": _etcd,
+    "etcds": _etcd,
+    "kubernetes": _kubernetes,
+}
+
+
+class _Servers(NamedTuple):
+    addresses: list[str]  # each as "host:port"
+    user: str | None
+    password: str | None
+
+
+def _parse_servers(url: str, *, default_port: int) -> _Servers:
+    """Parse a URL that lists several servers, which `urlsplit()` can't do."""
+    scheme, _, rest = url.partition("://")
+    login, _, hosts = rest.rpartition("@")
+    user, _, password = map(unquote, login.partition(":"))
+    addresses = []
+    for host in hosts.rstrip("/").split(","):
+        if not (found := _HOST.fullmatch(host)):
+            raise _invalid(f"is not a valid URL: expected {scheme}://[USER:PASSWORD@]HOST[:PORT],...")
+        addresses.append(f"{found[1]}:{found[2] or default_port}")
+    return _Servers(addresses, user or None, password or None)
+
+
+def _invalid(problem: str) -> ConfigurationError:
+    """Return the error for a bad URL. It doesn't quote the URL, since a malformed one can't be masked reliably."""
+    return ConfigurationError(f"store {problem}", reason="store")

@@ -1,0 +1,64 @@
+"""Builds a Redis client from a URL. redis-py itself has no URLs for Sentinel, and none that select a cluster."""
+
+from typing import Any, cast
+from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
+
+from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.connection import parse_url
+from redis.asyncio.sentinel import Sentinel
+from redis.exceptions import RedisClusterException, RedisError
+
+from aioelect._util.passwords import masked
+from aioelect.errors import ConfigurationError
+
+SCHEMES = ("redis", "rediss", "unix", "redis+sentinel", "rediss+sentinel", "redis+cluster", "rediss+cluster")
+
+_SENTINEL_PORT = 26379
+_ERRORS = ValueError, TypeError, RedisError, RedisClusterException
+
+
+def client_from_url(url: str) -> Redis | RedisCluster:
+    """Return a client that is not connected yet, or raise a `ConfigurationError` that contains no password."""
+    try:
+        _client(masked(url))  # first, so that the error can't quote part of a password
+    except _ERRORS as error:
+        raise ConfigurationError(f"store is not a valid Redis URL: {error}", reason="store") from None
+    try:
+        return _client(url)
+    except _ERRORS:
+        message = "store is not a valid Redis URL: in a password, write / as %2F, # as %23, ? as %3F and @ as %40"
+        raise ConfigurationError(message, reason="store") from None
+
+
+def _client(url: str) -> Redis | RedisCluster:
+    parts = urlsplit(url)
+    scheme, _, topology = parts.scheme.partition("+")
+    path = "" if scheme == "unix" else parts.path.strip("/")
+    service, _, database = path.partition("/") if topology == "sentinel" else ("", "", path)
+    if database and not database.isdecimal():  # redis-py would silently use database 0
+        raise ValueError(f"{database!r} is not the number of a database")
+    if topology == "cluster":
+        return RedisCluster.from_url(url.replace("+cluster", "", 1))
+    client = _sentinel_client(parts, service, database) if topology == "sentinel" else Redis.from_url(url)
+    client.connection_pool.make_connection()  # type: ignore[no-untyped-call,unused-ignore]  # checks the options
+    return client
+
+
+def _sentinel_client(url: SplitResult, service: str, database: str) -> Redis:
+    """Return a client of the master. The sentinels get the options that begin with `ssl_` or `sentinel_`."""
+    login, at, hosts = url.netloc.rpartition("@")
+    places = [urlsplit(f"//{host}") for host in hosts.split(",")]
+    if not service or not all(place.hostname for place in places):
+        raise ValueError("expected redis+sentinel://HOST[:PORT],.../SERVICE[/DB]")
+    query = parse_qsl(url.query)
+    for_master = {key: value for key, value in query if not key.startswith("sentinel_")}
+    for_sentinels = {
+        key.removeprefix("sentinel_"): value for key, value in query if key.startswith(("ssl_", "sentinel_"))
+    }
+
+    def parse(place: str, options: dict[str, str]) -> dict[str, Any]:
+        return {**parse_url(f"redis://{place}?{urlencode(options)}"), "ssl": url.scheme.startswith("rediss")}
+
+    addresses = [(str(place.hostname), place.port or _SENTINEL_PORT) for place in places]
+    sentinel = Sentinel(addresses, sentinel_kwargs=parse("", for_sentinels))  # type: ignore[no-untyped-call,unused-ignore]
+    return cast("Redis", sentinel.master_for(unquote(service), **parse(f"{login}{at}/{database}", for_master)))

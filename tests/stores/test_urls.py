@@ -1,0 +1,141 @@
+"""A URL is accepted wherever a store is. tests/cli/test_address.py connects through each scheme."""
+
+import asyncio
+import gc
+import sys
+import traceback
+import weakref
+from typing import Annotated
+
+import httpx
+import pytest
+from fastapi import FastAPI
+
+from aioelect import (
+    ConfigurationError,
+    Elector,
+    FencedLock,
+    Lease,
+    Partitions,
+    Scheduler,
+    Semaphore,
+    Term,
+    aclose,
+    blocking,
+    stores,
+)
+from aioelect.fastapi import locked
+from aioelect.stores import from_url
+from aioelect.testing import Faults
+from support.servers import Server
+from support.wait import eventually
+
+
+def request_many_other_stores() -> None:
+    for number in range(40):
+        from_url(f"redis://host-{number}")
+    gc.collect()
+
+
+async def test_async_classes_accept_a_url(server: Server, name: str) -> None:
+    url = server.url
+    async with FencedLock(url, name), Semaphore(url, name, permits=1):
+        assert await Lease(server.client(), name).try_acquire() is None
+        assert await Lease(Faults(url), name).try_acquire() is None
+    async with Elector(url, name) as elector:
+        await elector.wait_elected()
+    assert await Scheduler(url, name).status() == {}
+    async with Partitions(url, name, count=1, shutdown_timeout=0).running(lambda _: asyncio.Event().wait()) as group:
+        await eventually(lambda: group.held)
+
+
+def test_blocking_classes_accept_every_scheme() -> None:
+    blocking.FencedLock("postgresql://localhost/app", "stock")
+    blocking.Semaphore("etcd://localhost", "stock", permits=2)
+    blocking.Elector("redis+sentinel://localhost/main", "stock")
+
+
+async def test_locked_route_accepts_a_url_and_a_prefix(server: Server, name: str) -> None:
+    app = FastAPI()
+
+    @app.get("/")
+    async def route(term: Annotated[Term, locked(server.url, name, prefix="shop")]) -> object:
+        return server.call("EXISTS", f"shop:{{{name}}}")
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as client:
+        assert (await client.get("/")).json() == 1
+
+
+async def test_short_lived_locks_share_their_connections(own_server: Server) -> None:
+    before = int(own_server.info()["total_connections_received"])
+    for _ in range(20):
+        async with FencedLock(own_server.url, "stock"):
+            pass
+    assert int(own_server.info()["total_connections_received"]) - before < 10
+
+
+async def test_aclose_closes_the_connections_of_every_prefix(own_server: Server) -> None:
+    url = f"{own_server.url}?client_name=ours"
+    async with FencedLock(url, "stock", prefix="shop"), FencedLock(url, "stock", wait=0):
+        assert "name=ours" in str(own_server.call("CLIENT", "LIST"))
+    await aclose(url)
+    await eventually(lambda: "name=ours" not in str(own_server.call("CLIENT", "LIST")))
+
+
+def test_store_is_shared_while_it_is_in_use() -> None:
+    store = from_url("redis://in-use")
+    request_many_other_stores()
+    assert from_url("redis://in-use", prefix="aioelect") is store
+
+
+def test_unused_store_is_not_kept_forever() -> None:
+    store = weakref.ref(from_url("redis://unused"))
+    request_many_other_stores()
+    assert store() is None
+
+
+def test_etcd_members_get_the_default_port() -> None:
+    assert "https://a:2379 https://b:7 https://[::1]:2379" in repr(from_url("etcds://a,b:7,[::1]/"))
+
+
+def test_sqlalchemy_url_is_accepted() -> None:
+    assert isinstance(from_url("postgresql+asyncpg://localhost/app"), stores.PostgresStore)
+
+
+def test_ttl_is_checked_against_the_limits_of_the_store() -> None:
+    with pytest.raises(ConfigurationError, match="at least 1 s"):
+        FencedLock("etcd://localhost", "stock", ttl=0.5)
+
+
+def test_prefix_is_rejected_by_a_store_that_has_none() -> None:
+    with pytest.raises(ConfigurationError, match="another namespace"):
+        from_url("kubernetes://", prefix="shop")
+
+
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [
+        ("http://:secret@host", "unknown scheme 'http': use one of .*redis"),
+        ("host=db password=secret", "not a URL"),
+        ("redis://:secret/x@host", "%2F"),
+        ("redis://me@home:secret@host/jobs", "number of a database"),
+        ("redis://host?password=secret&typo=1", "typo"),
+        ("redis+sentinel://host?sentinel_password=secret", "SERVICE"),
+        ("redis+cluster://:secret@host:6379/1", "cluster"),
+        ("etcd://host?password=secret", "USER:PASSWORD@"),
+        ("etcd://me:secret", "USER:PASSWORD@"),
+        ("kubernetes://me:secret@host", "NAMESPACE"),
+    ],
+)
+def test_invalid_url_is_explained_without_its_password(url: str, advice: str) -> None:
+    with pytest.raises(ConfigurationError, match=advice) as caught:
+        from_url(url)
+    assert "secret" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in [module for module in sys.modules if module.startswith("aioelect.stores.postgres")]:
+        monkeypatch.delitem(sys.modules, module)
+    monkeypatch.setitem(sys.modules, "asyncpg", None)
+    with pytest.raises(ConfigurationError, match=r"needs the package asyncpg: .* \[postgres\]"):
+        from_url("postgresql://localhost/missing")
