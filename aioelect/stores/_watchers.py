@@ -2,18 +2,21 @@
 
 import asyncio
 import itertools
+import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from aioelect._core.store import Hint
+from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect._util.tasks import Signal, spawn
 from aioelect.errors import StoreError, StoreRejected
 
-_POLL = 0.2
 _SLOW_POLL = 10  # watchers that don't wait for a lock take part only in every tenth poll
 _LINGER = 5.0  # the stream outlives its last watcher, since the next often follows soon
-_RECONNECT = 1.0
+_FIRST_RECONNECT = 0.25
+_MAX_RECONNECT = 10.0
+_STABLE = 10.0  # only a stream that has worked for this long resets the backoff
 _RECONNECT_IF_REJECTED = 60.0
 
 
@@ -22,12 +25,16 @@ class Watchers:
 
     Args:
         listen: opens the stream, calls `established()`, and then `changed()` for each change until the stream ends.
+            It is called again after a pause, which doubles as long as the streams fail or end early.
+        poll: seconds between hints while the stream is down.
     """
 
-    def __init__(self, listen: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, listen: Callable[[], Awaitable[None]], *, poll: float = 0.2) -> None:
         self._listen = listen
+        self._poll = poll
         self._hints: dict[str, list[tuple[Hint, bool]]] = {}
-        self._live = False
+        self._live_since: float | None = None
+        self._warned = False
         self._went_down = Signal()
         self._task: asyncio.Task[None] | None = None
 
@@ -37,7 +44,7 @@ class Watchers:
         self._hints.setdefault(key, []).append((hint, waiting))
         if self._task is None:
             self._task = spawn(self._run())
-        elif self._live:
+        elif self._live_since is not None:
             hint(0)
         try:
             yield
@@ -47,8 +54,8 @@ class Watchers:
                 del self._hints[key]
 
     def established(self) -> None:
-        """Stop polling. Everybody looks once more, for what happened before the stream began."""
-        self._live = True
+        """Stop polling, and wake all watchers, since they may have missed a change before the stream began."""
+        self._live_since = clock.now()
         for key in self._hints:
             self.changed(key)
 
@@ -76,8 +83,8 @@ class Watchers:
     async def _poll_while_watched(self) -> None:
         polls = itertools.count(1)
         while self._hints:
-            await asyncio.sleep(_POLL)
-            if self._live:
+            await asyncio.sleep(self._poll)
+            if self._live_since is not None:
                 await self._went_down.wait(_LINGER)
                 continue
             everybody = next(polls) % _SLOW_POLL == 0
@@ -86,14 +93,20 @@ class Watchers:
                     hint(0)
 
     async def _keep_listening(self) -> None:
+        backoff = _FIRST_RECONNECT
         while True:
-            rejected = False
             try:
                 await self._listen()
+            except StoreRejected as error:
+                log = logger.debug if self._warned else logger.warning
+                log("Can't watch for changes, so polling instead: %s", error)
+                self._warned, backoff = True, _RECONNECT_IF_REJECTED
             except StoreError as error:
-                logger.debug("can't listen for changes, so polling: %s", error)
-                rejected = isinstance(error, StoreRejected)
+                logger.debug("Can't watch for changes, so polling instead: %s", error)
             finally:
-                self._live = False
+                if self._live_since is not None and clock.now() - self._live_since >= _STABLE:
+                    backoff = _FIRST_RECONNECT
+                self._live_since = None
                 self._went_down.notify()
-            await asyncio.sleep(_RECONNECT_IF_REJECTED if rejected else _RECONNECT)
+            await asyncio.sleep(random.uniform(0.5, 1) * backoff)
+            backoff = min(2 * backoff, _MAX_RECONNECT)
