@@ -7,11 +7,11 @@ from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from aioelect._protocols import Term
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.fencing import _sql
 from aioelect.fencing._fence import TIMEOUT, Fence
+from aioelect.fencing._tokens import TermLike
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, sessionmaker
@@ -27,10 +27,10 @@ class PostgresGuard(Generic[S]):
         table: the fence table.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
-        >>> def save(sessions, term: Term, payment: object) -> None:
+        >>> def save(sessions, term, payment: object) -> None:
         ...     with PostgresGuard(sessions).transaction(term) as session:
         ...         session.add(payment)
     """
@@ -48,12 +48,17 @@ class PostgresGuard(Generic[S]):
         self._table = _sql.identifier("table", table)
 
     @contextmanager
-    def transaction(self, term: Term | int, *, resource: str | None = None, timeout: Duration = TIMEOUT) -> Iterator[S]:
-        """Give a session in a transaction, unless a newer holder has written. See the async guard for the details."""
-        fence, driver = Fence(self._table, term, resource, timeout), self._driver
+    def transaction(
+        self, term: TermLike | int, /, *more_terms: TermLike, resource: str | None = None, timeout: Duration = TIMEOUT
+    ) -> Iterator[S]:
+        """Begin a transaction, unless a newer holder has written, and yield its session.
+
+        The arguments and errors are those of `aioelect.fencing.PostgresGuard.transaction`.
+        """
+        fence, driver = Fence(self._table, [term, *more_terms], resource, timeout), self._driver
         with fence.explaining_errors(), self._begin() as session:
-            (newest,) = driver.fetch(session, *fence.statement(driver.dialect(session.get_bind())))
-            fence.admit(newest)
+            statements = fence.statements(driver.dialect(session.get_bind()))
+            fence.admit([newest for statement in statements for newest in driver.fetch(session, *statement)])
             driver.prepare(session)
             yield session
             fence.check()

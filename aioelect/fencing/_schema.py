@@ -46,7 +46,7 @@ def token_sequence(sequence: str = "aioelect_token") -> str:
 
 
 def fence_trigger(table: str, column: str = "fence_token") -> str:
-    """Return the SQL for a trigger that refuses to lower a row's token, whoever writes. It needs PostgreSQL 14.
+    """Return the SQL for a trigger that rejects any UPDATE that lowers a row's token. It needs PostgreSQL 14.
 
     Its error has the SQLSTATE ZF001; see `stale_token`. A DELETE passes, and so does an UPDATE that sets no token.
     """

@@ -17,7 +17,7 @@ _PARAMETER = re.compile(r"\$(\d+)")
 # - Stricter timeouts stay. Those that the server doesn't know are skipped: transaction_timeout came with PostgreSQL 17.
 # - Each is first set to 0, because a running transaction_timeout ignores any other new value.
 # - Without the connection check, which Windows lacks, a statement keeps its locks after its client has died.
-_ADVANCE = """
+_SET_TIMEOUTS = """
 WITH wanted (name, ms) AS (
     VALUES
         ('statement_timeout', CAST($3 AS bigint)),
@@ -32,8 +32,11 @@ WITH wanted (name, ms) AS (
     SELECT count(CASE set_config(name, '0', true) WHEN '0' THEN set_config(name, CAST(ms AS text), true) END)
     FROM stricter
 )
+"""
+
+_ADVANCE = """
 INSERT INTO {table} AS fence (resource, token, seen_at)
-SELECT CAST($1 AS text), CAST($2 AS bigint), clock_timestamp() FROM applied
+SELECT CAST($1 AS text), CAST($2 AS bigint), clock_timestamp() {source}
 ON CONFLICT (resource) DO UPDATE SET token = greatest(fence.token, excluded.token), seen_at = excluded.seen_at
 RETURNING token
 """
@@ -85,16 +88,21 @@ def row_label(table: str, where: Mapping[str, object]) -> str:
     return f"{table} {', '.join(f'{name}={value!r}' for name, value in where.items())}"
 
 
-def advance_fence(dialect: str, table: str, resource: str, token: int, timeout: float) -> Statement:
-    """Return the statement that locks the row of a resource, and stores and returns the higher of the two tokens."""
+def advance_fences(dialect: str, table: str, tokens: Mapping[str, int], timeout: float) -> list[Statement]:
+    """Return a statement for each resource. It locks the fence row, and stores and returns the higher token."""
     if dialect == "sqlite":
-        return _ADVANCE_SQLITE.format(table=table), [resource, token]
-    return _ADVANCE.format(table=table), [resource, token, math.ceil(timeout * 1000)]
+        return [(_ADVANCE_SQLITE.format(table=table), row) for row in tokens.items()]
+    # Only the first statement sets the timeouts, since setting them again would restart transaction_timeout.
+    first, *others = tokens.items()
+    return [
+        (_SET_TIMEOUTS + _ADVANCE.format(table=table, source="FROM applied"), [*first, math.ceil(timeout * 1000)]),
+        *((_ADVANCE.format(table=table, source=""), row) for row in others),
+    ]
 
 
 def prune_fence(dialect: str, table: str, older_than: validation.Duration) -> Statement:
     """Return a DELETE for the rows that nobody has used lately."""
-    # No ttl is longer than a day, so by then every term that the row could refuse fails its own check.
+    # No ttl is longer than a day, so by then every term that the row could reject fails its own check.
     seconds = validation.seconds("older_than", older_than, minimum=86400)
     if dialect == "sqlite":
         return f"DELETE FROM {table} WHERE seen_at < datetime('now', $1) RETURNING 1", [f"-{seconds} seconds"]

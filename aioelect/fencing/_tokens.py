@@ -3,11 +3,29 @@
 from typing import Protocol
 
 from aioelect._core.permits import permit_name
-from aioelect._protocols import Term
 from aioelect._util import validation
 from aioelect.errors import StaleToken
 
 MAX_TOKEN = 2**63 - 1
+
+
+class TermLike(Protocol):
+    """The part of a term that the guards use. `aioelect.Term` and `aioelect.blocking.Term` both provide it."""
+
+    @property
+    def name(self) -> str:
+        """The name of the lock or election."""
+
+    @property
+    def permit(self) -> int:
+        """The number of a semaphore's permit, or 0."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token."""
+
+    def check(self) -> None:
+        """Raise `LeaseLost` or `NotHeld` unless the term is valid."""
 
 
 class Gate(Protocol):
@@ -37,14 +55,14 @@ def stale(resource: str, token: int, newest: int) -> StaleToken:
     return StaleToken(message, token=token, newest=newest, resource=resource)
 
 
-def token_of(term: Term | int) -> int:
+def token_of(term: TermLike | int) -> int:
     """Return the token of a term, or check a bare token."""
     if isinstance(term, int | float | str | None):
         return validation.integer("token", term, minimum=1, maximum=MAX_TOKEN)
     return term.token
 
 
-def resource_of(term: Term | int, resource: str | None) -> str:
+def resource_of(term: TermLike | int, resource: str | None) -> str:
     """Return the resource. By default each permit of a semaphore has its own, since it has its own tokens."""
     if resource is None and not isinstance(term, int):
         return permit_name(term.name, term.permit) if term.permit else term.name

@@ -9,9 +9,8 @@ this one between the check and the write.
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from aioelect._protocols import Term
 from aioelect.errors import StaleToken
-from aioelect.fencing._tokens import MAX_TOKEN, Gate, token_of
+from aioelect.fencing._tokens import MAX_TOKEN, Gate, TermLike, token_of
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -25,7 +24,7 @@ HEADER = "Fencing-Token"
 _SAFE = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
 
-def headers(term: Term | int) -> dict[str, str]:
+def headers(term: TermLike | int) -> dict[str, str]:
     """The header that carries a term's token to a service.
 
     Examples:
@@ -36,7 +35,7 @@ def headers(term: Term | int) -> dict[str, str]:
 
 
 def fastapi_dependency(gate: Gate, resource: "str | Callable[[Request], str]") -> "Callable[[Request], Awaitable[int]]":
-    """A FastAPI dependency that refuses old tokens, and gives the token to the route.
+    """A FastAPI dependency that rejects old tokens, and gives the token to the route.
 
     Answers 428 if there is no token, 400 if the header is not a token, and 409 with both numbers if the token is too
     old.
@@ -59,7 +58,7 @@ def fastapi_dependency(gate: Gate, resource: "str | Callable[[Request], str]") -
 
 
 def aiohttp_middleware(gate: Gate, resource: "str | Callable[[web.Request], str]") -> "Middleware":
-    """An aiohttp middleware that refuses old tokens. The handler finds the token as `int(request.headers[HEADER])`.
+    """An aiohttp middleware that rejects old tokens. The handler finds the token as `int(request.headers[HEADER])`.
 
     GET, HEAD, OPTIONS and TRACE need no token. For other requests it answers 428 if there is none, 400 if the header is
     not a token, and 409 with both numbers if the token is too old.

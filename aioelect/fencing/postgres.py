@@ -7,12 +7,11 @@ from typing import Generic, Protocol, TypeVar, cast, overload
 
 import anyio
 
-from aioelect._protocols import Term
 from aioelect._util.validation import Duration
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers import connector
 from aioelect.fencing._fence import TIMEOUT, Fence
-from aioelect.fencing._tokens import refuse_stale, token_of
+from aioelect.fencing._tokens import TermLike, refuse_stale, token_of
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -34,7 +33,7 @@ class _AsyncpgPool(Protocol[T_co]):
 
 
 class PostgresGuard(Generic[T]):
-    """Refuses late writes to PostgreSQL from a holder that has lost its lock.
+    """Rejects late writes to PostgreSQL from a holder that has lost its lock.
 
     Args:
         target: SQLAlchemy's `async_sessionmaker` (recommended), `AsyncSession`, `AsyncEngine` or `AsyncConnection`,
@@ -43,7 +42,7 @@ class PostgresGuard(Generic[T]):
         table: the fence table; see `add_fence_table` and `fence_table_sql`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> async def sell(pool) -> None:
@@ -63,9 +62,9 @@ class PostgresGuard(Generic[T]):
 
     @asynccontextmanager
     async def transaction(
-        self, term: Term | int, *, resource: str | None = None, timeout: Duration = TIMEOUT
+        self, term: TermLike | int, /, *more_terms: TermLike, resource: str | None = None, timeout: Duration = TIMEOUT
     ) -> AsyncIterator[T]:
-        """Give a session or connection in a transaction, unless a newer holder has written.
+        """Begin a transaction, unless a newer holder has written, and yield its session or connection.
 
         Transactions on one resource run one at a time. The end of the block commits. An error or a cancellation in the
         block rolls back. In a session of your own, a transaction that has only read is ended first, and the objects
@@ -73,29 +72,32 @@ class PostgresGuard(Generic[T]):
 
         Args:
             term: the term, or a token that you have received. A bare token needs a `resource`.
-            resource: what you write to. Default: the term's name and permit.
+            *more_terms: the terms of other locks whose data the transaction uses. Their order doesn't matter: the fence
+                rows are always locked in the order of their names, so transactions can't deadlock on them.
+            resource: what you write to. Default: the term's name and permit. It can't be combined with `more_terms`.
             timeout: seconds or timedelta after which PostgreSQL ends the transaction, so that a frozen holder can't
                 block the next one for longer. Default: 30 s. Before PostgreSQL 17, it restarts with each statement.
 
         Raises:
-            StaleToken: a newer holder has written.
-            LeaseLost, NotHeld: the term is over. This is checked before the block and before the commit.
+            StaleToken: a newer holder of any of the locks has written.
+            LeaseLost, NotHeld: one of the terms is over. This is checked before the block and before the commit.
             TransactionTimeout: the transaction took longer than `timeout`.
-            ConfigurationError: there is no fence table, or the connection is in a transaction or in AUTOCOMMIT.
-                Also if the block adds an object that an earlier session has loaded.
+            ConfigurationError: an argument is invalid, there is no fence table, or the connection uses AUTOCOMMIT.
+            UsageError: the connection is already in a transaction, or the block adds an object that an earlier session
+                has loaded.
         """
-        fence = Fence(self._table, term, resource, timeout)
+        fence = Fence(self._table, [term, *more_terms], resource, timeout)
         with fence.explaining_errors():
             async with _clean_exit(self._connect()) as link, _clean_exit(link.transaction()):
-                (newest,) = await link.fetch(*fence.statement(link.dialect()))
-                fence.admit(newest)
+                statements = fence.statements(link.dialect())
+                fence.admit([newest for statement in statements for newest in await link.fetch(*statement)])
                 await link.prepare()
                 yield cast(T, link.handle)
                 fence.check()
 
     async def update(
         self,
-        term: Term | int,
+        term: TermLike | int,
         table: str,
         where: Mapping[str, object],
         values: Mapping[str, object],
@@ -136,7 +138,7 @@ class PostgresGuard(Generic[T]):
     async def prune(self, older_than: Duration = timedelta(days=7)) -> int:
         """Delete the fence table's rows that have not been used lately, and return how many.
 
-        A holder that wakes up even later is still refused, because its term has expired. That doesn't hold for a bare
+        A holder that wakes up even later is still rejected, because its term has expired. That doesn't hold for a bare
         token, or on a paused virtual machine whose clock stood still, so choose a time longer than any such delay. It
         commits as `update()` does.
 
@@ -144,7 +146,7 @@ class PostgresGuard(Generic[T]):
             older_than: seconds or timedelta since a row's last use; at least a day.
 
         Raises:
-            ConfigurationError: `older_than` is refused.
+            ConfigurationError: if `older_than` is less than a day.
         """
         async with self._connect() as link:
             return len(await link.fetch(*_sql.prune_fence(link.dialect(), self._table, older_than)))
@@ -158,7 +160,7 @@ class PostgresSequence:
         sequence: its name; see `token_sequence`. One sequence serves any number of locks.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> def stock_lock(pool) -> FencedLock:

@@ -7,11 +7,10 @@ from importlib import resources
 
 from redis.asyncio import Redis, RedisCluster
 
-from aioelect._protocols import Term
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
-from aioelect.fencing._tokens import refuse_stale, resource_of, token_of
+from aioelect.fencing._tokens import TermLike, refuse_stale, resource_of, token_of
 
 Value = str | bytes | int | float
 
@@ -20,7 +19,7 @@ _NOTHING = "return 1"
 
 
 class RedisGuard:
-    """Refuses late writes to Redis from a holder that has lost its lock.
+    """Rejects late writes to Redis from a holder that has lost its lock.
 
     The newest token for each key is kept in a second key, in the same hash slot. It outlives the data.
 
@@ -30,7 +29,7 @@ class RedisGuard:
         retention: how long tokens outlive their data, seconds or timedelta; longer than any process may freeze.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> async with FencedLock(redis, "SKU-001") as term:
@@ -44,7 +43,7 @@ class RedisGuard:
         self._prefix = validation.name("prefix", prefix)
         self._retention = round(validation.seconds("retention", retention, minimum=1.0) * 1000)
 
-    async def set(self, term: Term | int, key: str, value: Value, *, ttl: Duration | None = None) -> None:
+    async def set(self, term: TermLike | int, key: str, value: Value, *, ttl: Duration | None = None) -> None:
         """Set a key, unless a newer holder has written to it.
 
         A cancelled call may or may not have written.
@@ -61,7 +60,7 @@ class RedisGuard:
         life: list[Value] = [] if ttl is None else ["PX", round(validation.seconds("ttl", ttl, minimum=0.001) * 1000)]
         await self.run(term, _SET, [key], [value, *life])
 
-    async def run(self, term: Term | int, script: str, keys: Sequence[str], args: Sequence[Value] = ()) -> object:
+    async def run(self, term: TermLike | int, script: str, keys: Sequence[str], args: Sequence[Value] = ()) -> object:
         """Run a Lua script, unless a newer holder has written.
 
         The script gets `keys` as `KEYS`, and `args` as `ARGV`. In a cluster all keys have to be in one hash slot. A

@@ -4,16 +4,15 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 
-from aioelect._protocols import Term
 from aioelect.fencing import _sql
 from aioelect.fencing._drivers.base import already_in_transaction
 from aioelect.fencing._fence import Fence
 from aioelect.fencing._schema import fence_table_sql
-from aioelect.fencing._tokens import refuse_stale, token_of
+from aioelect.fencing._tokens import TermLike, refuse_stale, token_of
 
 
 class SqliteGuard:
-    """Refuses late writes to a SQLite file that several processes share, from a holder that has lost its lock.
+    """Rejects late writes to a SQLite file that several processes share, from a holder that has lost its lock.
 
     `update` writes one row that has a column for the token. `transaction` protects everything that you write inside it,
     using a fence table. Both block the event loop while they wait for the file's lock, at most for the connection's
@@ -24,10 +23,10 @@ class SqliteGuard:
         table: where `transaction` keeps the newest token of each resource; created when first needed.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
-        >>> def restock(connection: sqlite3.Connection, term: Term) -> None:
+        >>> def restock(connection: sqlite3.Connection, term: TermLike) -> None:
         ...     SqliteGuard(connection).update(term, "stock", {"sku": "SKU-001"}, {"qty": 95})
     """
 
@@ -38,7 +37,7 @@ class SqliteGuard:
 
     def update(
         self,
-        term: Term | int,
+        term: TermLike | int,
         table: str,
         where: Mapping[str, object],
         values: Mapping[str, object],
@@ -71,23 +70,28 @@ class SqliteGuard:
         return len(written)
 
     @contextmanager
-    def transaction(self, term: Term | int, *, resource: str | None = None) -> Iterator[sqlite3.Connection]:
-        """A transaction that first checks the token, and is refused if a newer holder has written.
+    def transaction(
+        self, term: TermLike | int, /, *more_terms: TermLike, resource: str | None = None
+    ) -> Iterator[sqlite3.Connection]:
+        """Begin a transaction, unless a newer holder has written, and yield the connection.
+
+        The end of the block commits. An error in the block rolls back.
 
         Args:
-            term: the term; or a token that you have received, with `resource`.
-            resource: what you write to; default: the term's name and permit.
+            term: the term, or a token that you have received. A bare token needs a `resource`.
+            *more_terms: the terms of other locks whose data the transaction uses, in any order.
+            resource: what you write to. Default: the term's name and permit. It can't be combined with `more_terms`.
 
         Raises:
-            StaleToken: a newer holder has written. Raised before the block.
-            LeaseLost, NotHeld: the lock is lost or released. Checked before the block and before the commit.
-            ConfigurationError: the connection is in a transaction already.
+            StaleToken: a newer holder of any of the locks has written. This is raised before the block.
+            LeaseLost, NotHeld: one of the terms is over. This is checked before the block and before the commit.
+            ConfigurationError: if an argument is invalid.
+            UsageError: the connection is already in a transaction.
         """
-        fence = Fence(self._table, term, resource)
+        fence = Fence(self._table, [term, *more_terms], resource)
         with self._begin():
             self._execute(self._create_table)
-            (newest,) = self._execute(*fence.statement("sqlite"))
-            fence.admit(newest)
+            fence.admit([newest for statement in fence.statements("sqlite") for newest in self._execute(*statement)])
             yield self._connection
             fence.check()
 

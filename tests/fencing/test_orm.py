@@ -13,7 +13,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload, sessionmaker
 
-from aioelect import ConfigurationError, FencedLock, NotHeld, StaleToken, blocking
+from aioelect import ConfigurationError, FencedLock, NotHeld, StaleToken, UsageError, blocking
 from aioelect.fencing import PostgresGuard, TransactionTimeout, add_fence_table, fence_table_sql
 from aioelect.stores import MemoryStore
 
@@ -108,12 +108,12 @@ async def test_lazy_relationships_stay_loaded(sessions: Sessions, expire_on_comm
 async def test_objects_of_earlier_sessions_are_refused(sessions: Sessions, engine: Engine) -> None:
     with Session(engine) as earlier:
         order = earlier.get_one(Order, 1)
-    with pytest.raises(ConfigurationError, match="Order was loaded outside"):
+    with pytest.raises(UsageError, match="Order was loaded outside"):
         async with PostgresGuard(sessions).transaction(1, resource="order:1") as session:
             session.add(order)
     with Session(engine) as own:
         guard = blocking.PostgresGuard(own)
-        with pytest.raises(ConfigurationError, match="Order was"), guard.transaction(1, resource="order:1"):
+        with pytest.raises(UsageError, match="Order was"), guard.transaction(1, resource="order:1"):
             own.add(order)
         own.add(order)  # outside the guard, the session is as before
 
@@ -150,7 +150,7 @@ async def test_earlier_writes_are_refused_and_kept(sessions: Sessions, engine: E
         order.paid = 5
         if state == "flushed":
             await session.flush()
-        with pytest.raises(ConfigurationError, match="move them into"):
+        with pytest.raises(UsageError, match="move them into"):
             await PostgresGuard(session).admit("order:1", 1)
         assert paid(engine) == 0
         await session.commit()
@@ -183,6 +183,18 @@ def test_blocking_guard(engine: Engine) -> None:
     with pytest.raises(StaleToken), guard.transaction(33, resource="order:1"):
         pytest.fail("the block ran")
     assert paid(engine) == 2
+
+
+def test_blocking_guard_checks_the_token_of_each_term(engine: Engine) -> None:
+    guard, store = blocking.PostgresGuard(sessionmaker(engine)), MemoryStore()
+    with blocking.FencedLock(store, "a") as a, blocking.FencedLock(store, "b") as b:
+        with guard.transaction(a, b) as session:
+            session.get_one(Order, 1).paid = 50
+        with guard.transaction(34, resource="b"):
+            pass
+        with pytest.raises(StaleToken, match=r"^b:"), guard.transaction(a, b):
+            pytest.fail("the block ran")
+    assert paid(engine) == 50
 
 
 def test_blocking_guard_checks_before_commit(engine: Engine) -> None:

@@ -15,7 +15,7 @@ from redis.asyncio import Redis
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker, create_async_engine
 
-from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StaleToken
+from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StaleToken, UsageError
 from aioelect.fencing import PostgresGuard, PostgresSequence, TransactionTimeout, fence_trigger
 from aioelect.stores import MemoryStore
 from support.postgres import execute
@@ -82,7 +82,7 @@ async def session_waits(url: str, event: str) -> None:
 
 
 @all_kinds
-async def test_older_token_is_refused(guard: Guard, stocked: str) -> None:
+async def test_older_token_is_rejected(guard: Guard, stocked: str) -> None:
     for _ in range(2):
         async with guard.transaction(2**62, resource="stock") as handle:
             await run(handle, "UPDATE stock SET qty = qty - 5")
@@ -163,6 +163,35 @@ async def test_transactions_take_turns(guard: Guard, stocked: str) -> None:
     assert quantity(stocked) == 80
 
 
+@all_kinds
+@pytest.mark.parametrize("overtaken", ["a", "b"])
+async def test_one_stale_token_of_two_rejects_the_transaction(guard: Guard, stocked: str, overtaken: str) -> None:
+    store = MemoryStore()
+    async with FencedLock(store, "a") as a, FencedLock(store, "b") as b:
+        async with guard.transaction(b, a) as handle:
+            await run(handle, "UPDATE stock SET qty = 95")
+        assert dict(execute(stocked, "SELECT resource, token FROM aioelect_fence")) == {"a": a.token, "b": b.token}
+        await guard.admit(overtaken, 34)
+        with pytest.raises(StaleToken) as caught:
+            async with guard.transaction(b, a):
+                pytest.fail("the block ran")
+    assert (caught.value.resource, quantity(stocked)) == (overtaken, 95)
+
+
+async def test_fence_rows_are_locked_in_the_order_of_their_names(guard: Guard, stocked: str) -> None:
+    async def write() -> None:
+        async with guard.transaction(b, a):
+            pass
+
+    store = MemoryStore()
+    async with FencedLock(store, "a", ttl=60) as a, FencedLock(store, "b", ttl=60) as b:
+        await write()
+        async with asyncio.TaskGroup() as group, guard.transaction(a):
+            group.create_task(write())
+            await session_waits(stocked, "transactionid")
+            assert execute(stocked, "SELECT resource FROM aioelect_fence FOR UPDATE SKIP LOCKED") == [("b",)]
+
+
 async def test_transaction_may_outlast_the_ttl(guard: Guard, stocked: str) -> None:
     async with FencedLock(MemoryStore(), "stock", ttl=4) as term, guard.transaction(term) as handle:
         await asyncio.sleep(5)
@@ -218,9 +247,9 @@ class TestServerSettings:
 
 
 @singles
-async def test_open_transaction_is_refused(guard: Guard) -> None:
+async def test_open_transaction_raises(guard: Guard) -> None:
     async with guard.transaction(1, resource="stock"):
-        with pytest.raises(ConfigurationError, match="already open"):
+        with pytest.raises(UsageError, match="already open"):
             await guard.admit("other", 1)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from aioelect import ConfigurationError, FencedLock, NotHeld, Semaphore, StaleToken
+from aioelect import ConfigurationError, FencedLock, NotHeld, Semaphore, StaleToken, UsageError
 from aioelect.fencing import SqliteGuard
 from aioelect.stores import MemoryStore
 
@@ -38,7 +38,7 @@ def test_transaction(db: sqlite3.Connection) -> None:
     guard = SqliteGuard(db)
     with guard.transaction(34, resource="stock"):
         db.execute("UPDATE stock SET qty = 95")
-        with pytest.raises(ConfigurationError, match="already open"), guard.transaction(34, resource="stock"):
+        with pytest.raises(UsageError, match="already open"), guard.transaction(34, resource="stock"):
             pytest.fail("the block ran")
     with pytest.raises(StaleToken), guard.transaction(33, resource="stock"):
         pytest.fail("the block ran")
@@ -51,6 +51,35 @@ async def test_ended_term_commits_nothing(db: sqlite3.Connection) -> None:
         guard.update(term, "stock", {"sku": "a"}, {"qty": 0})
         await term.release()
     assert quantity(db) == 100
+
+
+@pytest.mark.parametrize("overtaken", ["a", "b"])
+async def test_one_stale_token_of_two_rejects_the_transaction(db: sqlite3.Connection, overtaken: str) -> None:
+    guard, store = SqliteGuard(db), MemoryStore()
+    await guard.admit(overtaken, 34)
+    async with FencedLock(store, "a") as a, FencedLock(store, "b") as b:
+        with pytest.raises(StaleToken, match=f"^{overtaken}:"), guard.transaction(b, a):
+            pytest.fail("the block ran")
+    assert db.execute("SELECT resource FROM aioelect_fence").fetchall() == [{"value": overtaken}]
+
+
+@pytest.mark.parametrize("ended", [0, 1])
+async def test_one_ended_term_of_two_prevents_the_commit(db: sqlite3.Connection, ended: int) -> None:
+    terms = [await FencedLock(MemoryStore(), name).acquire() for name in "ab"]
+    with pytest.raises(NotHeld), SqliteGuard(db).transaction(*terms):
+        db.execute("UPDATE stock SET qty = 0")
+        await terms[ended].release()
+    await terms[1 - ended].release()
+    assert quantity(db) == 100
+
+
+async def test_several_terms_cannot_share_a_resource(db: sqlite3.Connection) -> None:
+    guard, store = SqliteGuard(db), MemoryStore()
+    async with FencedLock(store, "a") as a, FencedLock(store, "b") as b:
+        with pytest.raises(ConfigurationError, match="no resource"), guard.transaction(a, b, resource="stock"):
+            pytest.fail("the block ran")
+        with pytest.raises(ConfigurationError, match="two terms have the name 'a'"), guard.transaction(a, a):
+            pytest.fail("the block ran")
 
 
 async def test_each_permit_has_its_own_fence(db: sqlite3.Connection) -> None:

@@ -13,7 +13,8 @@ class SmallStore(MemoryStore):
 
 def test_request_limit_of_the_wrapped_store_is_kept() -> None:
     faults = Faults(SmallStore())
-    assert isinstance(faults, BoundedStore) and faults.max_in_flight == 4
+    assert isinstance(faults, BoundedStore)
+    assert faults.max_in_flight == 4
 
 
 def test_no_request_limit_is_added() -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
-from aioelect.errors import ConfigurationError
+from aioelect.errors import UsageError
 
 CONNECTION_FAILURE = "08006"
 
@@ -19,7 +19,7 @@ class Link(Protocol):
         return "postgresql"
 
     def transaction(self) -> AbstractAsyncContextManager[object]:
-        """Begin a transaction, or raise ConfigurationError if one is open."""
+        """Begin a transaction, or raise UsageError if one is open."""
 
     async def fetch(self, sql: str, parameters: Sequence[object]) -> list[int]:
         """Run a statement, and return its only column."""
@@ -43,10 +43,10 @@ class Driver(Protocol):
         """Return the SQLSTATE of an error. A closed connection counts as `CONNECTION_FAILURE`."""
 
 
-def already_in_transaction() -> ConfigurationError:
+def already_in_transaction() -> UsageError:
     """Return the error for a connection or session whose earlier work we must neither commit nor discard."""
     message = (
         "a transaction is already open, and its writes would not be guarded: move them into the guard's block, or give "
         "the guard a sessionmaker, an engine or a pool"
     )
-    return ConfigurationError(message, reason="transaction")
+    return UsageError(message, reason="transaction")

@@ -7,7 +7,7 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, SessionTransactionOrigin
 from sqlalchemy.orm.attributes import instance_state
 
-from aioelect.errors import ConfigurationError
+from aioelect.errors import ConfigurationError, UsageError
 from aioelect.fencing._drivers.base import already_in_transaction
 from aioelect.fencing._sql import named
 
@@ -29,7 +29,7 @@ def fetch(handle: Session | Connection, sql: str, parameters: Sequence[object]) 
 
 
 def end_reading(handle: Session | Connection) -> None:
-    """End a transaction that a session has begun by itself in order to read. Refuse any other."""
+    """End a transaction that a session has begun by itself in order to read. Raise for any other."""
     if handle.in_transaction():
         if not (isinstance(handle, Session) and _has_only_read(handle)):
             raise already_in_transaction()
@@ -55,7 +55,7 @@ def refusing_detached(session: Session) -> Iterator[None]:
                 f"this {type(instance).__name__} was loaded outside the guarded transaction, so it may be out of date: "
                 "load it again with session.get(), or use only its id"
             )
-            raise ConfigurationError(message, reason="detached")
+            raise UsageError(message, reason="detached")
 
     event.listen(session, "before_attach", refuse)
     try:
