@@ -4,11 +4,12 @@ They run the async classes in one background thread, which starts at the first u
 holds none of its parent's locks.
 
 A thread can't be cancelled, so your code keeps running if its lock is lost. Call `term.check()` before each step that
-matters, and fence your writes. Of a `Term`, you can use the properties, `remaining()` and `check()`.
+matters, and fence your writes.
 """
 
 from aioelect.blocking._elector import Elector
 from aioelect.blocking._guard import PostgresGuard
 from aioelect.blocking._lock import FencedLock, Semaphore
+from aioelect.blocking._term import Term
 
-__all__ = ["Elector", "FencedLock", "PostgresGuard", "Semaphore"]
+__all__ = ["Elector", "FencedLock", "PostgresGuard", "Semaphore", "Term"]

@@ -9,12 +9,13 @@ from typing import Self
 
 from aioelect._core.settings import TokenSource
 from aioelect._election import elector as _elector
-from aioelect._protocols import Term
 from aioelect._util.log import logger
 from aioelect._util.validation import Duration
 from aioelect.blocking._clients import BlockingStoreLike, async_store
 from aioelect.blocking._loop import background_loop
+from aioelect.blocking._term import Term
 from aioelect.events import Listener
+from aioelect.health import Health
 
 _started: dict["Elector", str] = {}  # by `start()` since the last fork, with their names
 
@@ -35,14 +36,14 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 
 
 class Elector:
-    """Says whether this process leads. It campaigns during a `with` block, or from `start()` to `stop()`.
+    """Tells you whether this process leads. It campaigns during a `with` block, or from `start()` to `stop()`.
 
     Args:
         store: as for `blocking.FencedLock`.
         name, ttl, metadata, identity, prefix, tokens, listeners: as for `aioelect.Elector`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> import time
@@ -89,15 +90,24 @@ class Elector:
 
     @property
     def term(self) -> Term | None:
-        """The present term, or None while this process doesn't lead."""
+        """The current term, or None while this process doesn't lead."""
         self._notice_fork()
-        return self._elector.term
+        term = self._elector.term
+        return Term(term) if term else None
+
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. It does no I/O, and any thread may call it.
+
+        In a forked child, an elector that the parent started is reported as not running.
+        """
+        self._notice_fork()
+        return self._elector.health()
 
     def start(self) -> None:
         """Campaign until `stop()` or the end of the process. This doesn't wait to be elected.
 
         Raises:
-            ConfigurationError: the elector is already running.
+            UsageError: the elector is already running.
         """
         self.__enter__()
         atexit.register(self.stop)

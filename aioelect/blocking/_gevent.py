@@ -15,12 +15,12 @@ from typing import ParamSpec, TypeVar
 import gevent
 import gevent.event
 
-from aioelect.errors import ConfigurationError
+from aioelect.errors import UsageError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_PATIENCE = 5.0
+_OTHER_LOOP_TIMEOUT = 5.0
 
 
 class GeventLoop(asyncio.SelectorEventLoop):
@@ -61,7 +61,7 @@ class _DeferredSelector(selectors.PollSelector):
 
 
 class _GreenletExecutor(ThreadPoolExecutor):
-    """For DNS look-ups. The usual `submit()` would switch to other greenlets in the middle of an iteration."""
+    """For DNS lookups. The usual `submit()` would switch to other greenlets in the middle of an iteration."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -79,11 +79,11 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
 def wait_for_other_loop() -> None:
     """Wait while another event loop keeps ours from running. Give up in the end, since it may be waiting for us."""
-    give_up_at = time.monotonic() + _PATIENCE
+    give_up_at = time.monotonic() + _OTHER_LOOP_TIMEOUT
     while _another_loop_runs():
         if time.monotonic() > give_up_at:
             message = "under gevent, blocking locks can't run during asyncio.run(): use aioelect's async classes there"
-            raise ConfigurationError(message, reason="gevent")
+            raise UsageError(message, reason="gevent")
         gevent.sleep(0.01)
 
 

@@ -3,25 +3,27 @@
 import asyncio
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
+from functools import partial
 from types import TracebackType
 
-from aioelect import _lock
+from aioelect import _lock, _protocols
 from aioelect._core.settings import TokenSource
-from aioelect._protocols import Term
+from aioelect._util.log import logger
 from aioelect._util.tasks import join
 from aioelect._util.validation import Duration
 from aioelect.blocking._clients import BlockingStoreLike, async_store
 from aioelect.blocking._loop import background_loop
-from aioelect.errors import ConfigurationError, LeaseLost
+from aioelect.blocking._term import Term
+from aioelect.errors import LeaseLost, NotAcquired, UsageError
 from aioelect.events import Listener
 
 
 class _Hold:
-    """One thread's stay in a lock. Holds with equal keys exclude each other."""
+    """One acquisition by a thread. Holds with equal keys exclude each other."""
 
     def __init__(self, key: object) -> None:
         self.key = key
@@ -35,10 +37,14 @@ class _Hold:
     def is_open(self) -> bool:
         return self._pid == os.getpid() and not self._left.done()
 
-    def enter(self, lock: AbstractAsyncContextManager[Term]) -> Term:
+    @property
+    def term(self) -> Term:
+        return self._entered.result()
+
+    def enter(self, lock: AbstractAsyncContextManager[_protocols.Term]) -> Term:
         try:
             background_loop().check_can_run()
-            self._task = background_loop().submit(self._stay_in(lock))
+            self._task = background_loop().submit(self._hold(lock))
             return self._entered.result()
         except BaseException:  # after Ctrl-C or a Celery time limit, the task may still win the lock
             self._left.set_result(None)
@@ -51,10 +57,10 @@ class _Hold:
             if background_loop().can_wait():
                 self._task.result()
 
-    async def _stay_in(self, lock: AbstractAsyncContextManager[Term]) -> None:
+    async def _hold(self, lock: AbstractAsyncContextManager[_protocols.Term]) -> None:
         try:
             async with lock as term:
-                self._entered.set_result(term)
+                self._entered.set_result(Term(term))
                 await join(asyncio.wrap_future(self._left))  # a loss cancels this task, but can't stop the thread
         except Exception as error:
             if self._entered.done():
@@ -71,44 +77,60 @@ def _own_holds() -> list[_Hold]:
 
 
 class BaseLock:
-    """The two ways to hold a lock: `with`, and `acquire()` with `release()`."""
+    """The two ways to hold a lock: `with`, and `acquire()` or `try_acquire()` followed by `release()`."""
 
-    def __init__(self, lock: _lock.BaseLock, namespace: object, name: str, wait: Duration | None) -> None:
-        self._lock = lock
+    def __init__(
+        self, make_lock: Callable[..., _lock.BaseLock], namespace: object, name: str, wait: Duration | None
+    ) -> None:
+        self._make_lock = make_lock
+        self._lock = make_lock(wait=wait)
         self._name = name
-        self._key = type(lock), namespace, name
+        self._key = type(self._lock), namespace, name
         self._wait = wait
         self._blocks: set[_Hold] = set()
         self._acquired: dict[threading.Thread, _Hold] = {}
+        self._had_ambiguous_exit = False
 
     def acquire(self) -> Term:
         """Take the lock, and renew it until this thread calls `release()`. An interrupted call is undone.
 
         Raises:
-            NotAcquired: others had the lock for the whole `wait`.
-            StoreError: the store didn't answer, or refused.
-            ConfigurationError: this thread already holds the lock.
+            NotAcquired: others held the lock for the whole `wait`.
+            StoreError: the store was unavailable, or rejected the request.
+            UsageError: this thread already holds the lock, or an earlier block of this object could not be exited.
         """
-        hold = self._new_hold()
-        term = hold.enter(self._lock)
-        self._acquired[hold.thread] = hold
-        return term
+        return self._acquire(self._lock, self._wait)
 
-    def release(self) -> None:
-        """Release what this thread has taken with `acquire()`. If the call is interrupted, the release goes on.
+    def try_acquire(self) -> Term | None:
+        """Try once, whatever `wait` is, and return None if the lock is taken. Otherwise this works like `acquire()`."""
+        try:
+            return self._acquire(self._make_lock(wait=0), 0)
+        except NotAcquired:
+            return None
+
+    def release(self) -> bool:
+        """Release the lock that this thread has acquired. If the call is interrupted, the release continues.
+
+        Returns:
+            False if the lock had been lost. Also False in a forked child, which leaves the lock to its parent.
 
         Raises:
-            LeaseLost: the lock was lost while you held it.
-            ConfigurationError: this thread has not acquired the lock.
+            UsageError: this thread has not acquired the lock, or has already released it.
         """
         hold = self._acquired.pop(threading.current_thread(), None)
         if hold is None:
-            raise ConfigurationError(f"this thread has not called acquire() for {self._name!r}", name=self._name)
-        hold.leave()
+            message = f"this thread has not acquired {self._name!r}: call release() once, in the thread that did"
+            raise UsageError(message, name=self._name, reason="release")
+        was_valid = hold.term.is_valid
+        try:
+            hold.leave()
+        except LeaseLost:
+            return False
+        return was_valid
 
     def __enter__(self) -> Term:
         """Take the lock as `acquire()` does."""
-        hold = self._new_hold()
+        hold = self._new_hold(self._wait)
         term = hold.enter(self._lock)
         self._blocks.add(hold)
         return term
@@ -116,29 +138,59 @@ class BaseLock:
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Release the lock. Raise `LeaseLost` if it was lost, unless the block has an error of its own."""
-        # A generator may be resumed by another thread. That is fine as long as only one block can be meant.
-        holds = [hold for hold in _own_holds() if hold in self._blocks][-1:] or list(self._blocks)
-        if len(holds) != 1:
-            message = f"this thread has not entered {self._name!r}, so nothing was released: make one object per block"
-            raise ConfigurationError(message, name=self._name)
-        self._blocks.remove(holds[0])
+        """Release the lock. Another thread may exit a block only if this object has exactly one open.
+
+        Raises:
+            LeaseLost: the lock was lost, and the block raised no error of its own.
+            UsageError: another thread entered the block, and several are open. No permit is released, and this object
+                can't be entered again.
+        """
+        hold = self._exiting_block()
+        self._blocks.remove(hold)
         try:
-            holds[0].leave()
+            hold.leave()
         except LeaseLost:
             if exc is None:
                 raise
 
-    def _new_hold(self) -> _Hold:
+    def _acquire(self, lock: _lock.BaseLock, wait: Duration | None) -> Term:
+        hold = self._new_hold(wait)
+        term = hold.enter(lock)
+        self._acquired[hold.thread] = hold
+        return term
+
+    def _new_hold(self, wait: Duration | None) -> _Hold:
+        if self._had_ambiguous_exit:  # its permit stays taken, so a caller could wait forever
+            raise self._ambiguous_exit_error()
         held = [hold for hold in _own_holds() if hold.is_open]
         for hold in held:
             same_object = hold in self._blocks or hold is self._acquired.get(hold.thread)
-            if same_object or (hold.key == self._key and self._wait is None):
+            if same_object or (hold.key == self._key and wait is None):
                 message = f"this thread already holds {self._name!r}, which is not reentrant"
-                raise ConfigurationError(message, name=self._name)
+                raise UsageError(message, name=self._name, reason="reentry")
         hold = _Hold(self._key)
         _holds.set((*held, hold))
         return hold
+
+    def _exiting_block(self) -> _Hold:
+        """Return the block of this thread, or else the only open one: a generator may be resumed by another thread."""
+        holds = [hold for hold in _own_holds() if hold in self._blocks] or list(self._blocks)
+        if len(holds) == 1:
+            return holds[0]
+        if not holds:
+            raise UsageError(f"{self._name!r} has no open block to exit", name=self._name, reason="exit")
+        self._had_ambiguous_exit = True
+        error = self._ambiguous_exit_error()
+        logger.error("%s", error)  # if the garbage collector is closing a generator, nobody catches the error
+        raise error
+
+    def _ambiguous_exit_error(self) -> UsageError:
+        message = (
+            f"a block of {self._name!r} was exited outside the thread and context that entered it while several were "
+            "open, so its permit can't be identified and stays taken: create a separate Semaphore object inside each "
+            "generator or streaming response"
+        )
+        return UsageError(message, name=self._name, reason="exit")
 
 
 class FencedLock(BaseLock):
@@ -150,7 +202,7 @@ class FencedLock(BaseLock):
             `listeners` run in the background thread.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> from aioelect import blocking
@@ -173,25 +225,25 @@ class FencedLock(BaseLock):
         listeners: Iterable[Listener] | None = None,
     ) -> None:
         store = async_store(store)
-        lock = _lock.FencedLock(
+        make_lock = partial(
+            _lock.FencedLock,
             store,
             name,
             ttl=ttl,
-            wait=wait,
             min_hold=min_hold,
             identity=identity,
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
         )
-        super().__init__(lock, (store, prefix), name, wait)
+        super().__init__(make_lock, (store, prefix), name, wait)
 
 
 class Semaphore(BaseLock):
     """`aioelect.Semaphore` for threads, with a `store` as for `blocking.FencedLock`. A thread holds one permit at most.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: if an argument is invalid.
 
     Examples:
         >>> from aioelect import blocking
@@ -215,16 +267,16 @@ class Semaphore(BaseLock):
         listeners: Iterable[Listener] | None = None,
     ) -> None:
         store = async_store(store)
-        lock = _lock.Semaphore(
+        make_lock = partial(
+            _lock.Semaphore,
             store,
             name,
             permits=permits,
             ttl=ttl,
-            wait=wait,
             min_hold=min_hold,
             identity=identity,
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
         )
-        super().__init__(lock, (store, prefix), name, wait)
+        super().__init__(make_lock, (store, prefix), name, wait)

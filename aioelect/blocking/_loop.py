@@ -38,7 +38,7 @@ class BackgroundLoop:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def check_can_run(self) -> None:
-        """Raise ConfigurationError instead of letting the caller wait for a loop that will never run."""
+        """Raise UsageError instead of letting the caller wait for a loop that will never run."""
         if _uses_gevent():
             from aioelect.blocking._gevent import wait_for_other_loop  # noqa: PLC0415 - optional
 

@@ -1,15 +1,16 @@
 """Locks, semaphores and electors in threads."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
+from functools import partial
 
 import pytest
 from redis import Redis, Sentinel
 
-from aioelect import ConfigurationError, LeaseLost, NotAcquired
-from aioelect.blocking import Elector, FencedLock, Semaphore
+from aioelect import ConfigurationError, LeaseLost, NotAcquired, UsageError
+from aioelect.blocking import Elector, FencedLock, Semaphore, Term
 from aioelect.events import Ended, Event, Renewed
 from aioelect.stores import MemoryStore
 from support.servers import Server
@@ -34,7 +35,7 @@ def test_one_thread_at_a_time(own_server: Server) -> None:
     assert len(set(tokens)) == 20
 
 
-def test_renewal_and_loss(own_server: Server) -> None:
+def test_lost_lock_stays_closed_to_other_threads_until_its_block_ends(own_server: Server) -> None:
     events: list[Event] = []
     lock = FencedLock(own_server.url, "stock", ttl=4, listeners=[events.append])
     with pytest.raises(LeaseLost), lock as term:
@@ -52,12 +53,12 @@ def test_own_error_wins_over_a_loss(own_server: Server) -> None:
         raise KeyError
 
 
-def test_not_reentrant() -> None:
+def test_reentry_raises() -> None:
     store = MemoryStore()
     lock = FencedLock(store, "stock", wait=60)
     with lock as term:
         for again in (lock, FencedLock(store, "stock")):
-            with pytest.raises(ConfigurationError, match="not reentrant"):
+            with pytest.raises(UsageError, match="not reentrant"):
                 again.acquire()
         term.check()
 
@@ -65,11 +66,36 @@ def test_not_reentrant() -> None:
 def test_only_the_holder_releases() -> None:
     lock = FencedLock(MemoryStore(), "stock")
     term = lock.acquire()
-    with ThreadPoolExecutor() as pool, pytest.raises(ConfigurationError):
+    with ThreadPoolExecutor() as pool, pytest.raises(UsageError):
         pool.submit(lock.release).result()
     term.check()
-    lock.release()
+    assert lock.release() is True
     assert not term.is_valid
+
+
+def test_release_returns_false_after_a_loss(own_server: Server) -> None:
+    lock = FencedLock(own_server.url, "stock")
+    lock.acquire()
+    own_server.call("FLUSHALL")
+    assert lock.release() is False
+
+
+@pytest.mark.parametrize("make", [FencedLock, partial(Semaphore, permits=1)], ids=["lock", "semaphore"])
+def test_try_acquire_returns_none_while_the_lock_is_taken(make: Callable[..., FencedLock | Semaphore]) -> None:
+    store = MemoryStore()
+    first, second = make(store, "stock"), make(store, "stock")
+    assert first.try_acquire()
+    assert second.try_acquire() is None
+    assert first.release()
+    assert second.try_acquire()
+    assert second.release()
+
+
+def test_term_offers_only_what_a_thread_can_use() -> None:
+    with FencedLock(MemoryStore(), "stock", identity="pod-a") as term:
+        assert (term.name, term.identity, term.token, term.permit, term.stopping) == ("stock", "pod-a", 1, 0, False)
+        assert 0 < term.remaining() <= 12
+        assert not any(hasattr(term, name) for name in ("release", "renew", "resign", "start_soon", "to_thread"))
 
 
 def test_block_may_end_in_another_thread() -> None:
@@ -85,12 +111,41 @@ def test_each_block_releases_its_own_permit() -> None:
     terms = [context.run(semaphore.__enter__) for context in contexts]
     with pytest.raises(NotAcquired):
         semaphore.acquire()
-    with pytest.raises(ConfigurationError, match="nothing was released"):
-        semaphore.__exit__(None, None, None)
     for context, term in zip(contexts, terms, strict=True):
         term.check()
         context.run(semaphore.__exit__, None, None, None)
         assert not term.is_valid
+
+
+def test_ambiguous_exit_releases_nothing_and_fails_later_entries(caplog: pytest.LogCaptureFixture) -> None:
+    semaphore, contexts = Semaphore(MemoryStore(), "api", permits=2), [Context(), Context()]
+    terms = [context.run(semaphore.__enter__) for context in contexts]
+    with ThreadPoolExecutor() as pool, pytest.raises(UsageError, match="separate Semaphore object") as caught:
+        pool.submit(semaphore.__exit__, None, None, None).result()
+    assert str(caught.value) in caplog.messages
+    assert all(term.is_valid for term in terms)
+    for enter in semaphore.__enter__, semaphore.acquire, semaphore.try_acquire:
+        with pytest.raises(UsageError) as later:
+            enter()
+        assert str(later.value) == str(caught.value)
+    for context in contexts:
+        context.run(semaphore.__exit__, None, None, None)
+
+
+def test_generators_with_their_own_semaphores_may_end_in_any_thread() -> None:
+    store = MemoryStore()
+
+    def rows() -> Iterator[Term]:
+        with Semaphore(store, "api", permits=2, wait=30) as term:
+            yield term
+
+    generators = [rows(), rows()]
+    first, second = map(next, generators)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(list, generators[0]).result()
+        assert (first.is_valid, second.is_valid) == (False, True)
+        pool.submit(list, generators[1]).result()
+    assert not second.is_valid
 
 
 def test_generator_closed_in_the_background_thread() -> None:
@@ -128,6 +183,22 @@ def test_bad_url_is_not_shown() -> None:
     with pytest.raises(ConfigurationError) as caught:
         FencedLock("redis://app:secret/@localhost", "stock")
     assert "secret" not in str(caught.value)
+
+
+def test_health_follows_the_elector() -> None:
+    elector = Elector(MemoryStore(), "jobs", ttl=600)
+    assert not elector.health().campaigning
+    with elector:
+        eventually_sync(lambda: elector.health().leading, 30)
+        assert elector.health().ready
+    assert not elector.health().ready
+
+
+def test_elector_returns_equal_objects_for_one_term() -> None:
+    with Elector(MemoryStore(), "jobs", ttl=600) as elector:
+        eventually_sync(lambda: elector.is_leader, 30)
+        term = elector.term
+        assert isinstance(term, Term) and term == elector.term
 
 
 def test_elector_hands_over() -> None:

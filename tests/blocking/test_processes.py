@@ -45,6 +45,18 @@ async def test_forked_child_holds_nothing(server: Server, before: str) -> None:
     await run(server, script, before)
 
 
+async def test_release_in_a_forked_child_returns_false(server: Server) -> None:
+    script = """
+        lock = FencedLock(url, "stock", ttl=60)
+        lock.acquire()
+        if (child := os.fork()) == 0:
+            os._exit(7 if lock.release() is False else 1)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+        assert lock.release() is True
+    """
+    await run(server, script)
+
+
 async def test_greenlets_never_see_the_loop(server: Server) -> None:
     script = """
         import asyncio, contextlib, gevent, greenlet
@@ -80,12 +92,12 @@ async def test_gevent_survives_another_loop(server: Server) -> None:
     await run(server, script, GEVENT)
 
 
-async def test_gevent_refuses_a_lock_inside_another_loop(server: Server) -> None:
+async def test_lock_inside_another_loop_raises_under_gevent(server: Server) -> None:
     script = """
         import asyncio, pytest, aioelect
 
         async def main():
-            with pytest.raises(aioelect.ConfigurationError, match="async classes"):
+            with pytest.raises(aioelect.UsageError, match="async classes"):
                 FencedLock(url, "stock").acquire()
 
         asyncio.run(main())
@@ -93,7 +105,7 @@ async def test_gevent_refuses_a_lock_inside_another_loop(server: Server) -> None
     await run(server, script, GEVENT)
 
 
-async def test_eventlet_is_refused(server: Server) -> None:
+async def test_eventlet_is_not_supported(server: Server) -> None:
     script = """
         import types, pytest, aioelect
         sys.modules["eventlet.patcher"] = types.SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
