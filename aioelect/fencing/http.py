@@ -49,8 +49,8 @@ def fastapi_dependency(gate: Gate, resource: "str | Callable[[Request], str]") -
 
     async def fencing_token(request: Request) -> int:
         name = resource(request) if callable(resource) else resource
-        if refusal := await _refusal(gate, name, request.headers.get(HEADER)):
-            status, detail = refusal
+        if rejection := await _rejection(gate, name, request.headers.get(HEADER)):
+            status, detail = rejection
             raise HTTPException(status, detail)
         return int(request.headers[HEADER])
 
@@ -74,15 +74,15 @@ def aiohttp_middleware(gate: Gate, resource: "str | Callable[[web.Request], str]
         if request.method in _SAFE:
             return await handler(request)
         name = resource(request) if callable(resource) else resource
-        if refusal := await _refusal(gate, name, request.headers.get(HEADER)):
-            status, detail = refusal
+        if rejection := await _rejection(gate, name, request.headers.get(HEADER)):
+            status, detail = rejection
             return web.json_response({"detail": detail}, status=status)
         return await handler(request)
 
     return fencing
 
 
-async def _refusal(gate: Gate, resource: str, header: str | None) -> tuple[int, dict[str, object]] | None:
+async def _rejection(gate: Gate, resource: str, header: str | None) -> tuple[int, dict[str, object]] | None:
     """Admit the token in a header, or return the status and the detail of the response."""
     if header is None:
         return 428, {"error": "fencing token required", "header": HEADER}

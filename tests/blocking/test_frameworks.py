@@ -77,7 +77,9 @@ def test_celery_with_django(server: Server, tmp_path: Path, pool: str) -> None:
 
 
 @pytest.mark.parametrize("start", ["at import", "in the hook"])
-def test_gunicorn_preload(server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str], start: str) -> None:
+def test_gunicorn_worker_leads_only_if_started_after_the_fork(
+    server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str], start: str
+) -> None:
     at_import, port = start == "at import", free_port()
     (tmp_path / "wsgi.py").write_text(WSGI + "elector.start()" if at_import else WSGI)
     (tmp_path / "gunicorn.conf.py").write_text("" if at_import else HOOK)

@@ -169,7 +169,7 @@ def test_client_settings_are_kept(own_server: Server) -> None:
         assert client.dbsize()
 
 
-def test_sentinel_failover(sentinel: SentinelGroup) -> None:
+def test_lock_follows_a_sentinel_failover(sentinel: SentinelGroup) -> None:
     addresses = [("127.0.0.1", one.port) for one in sentinel.sentinels]
     client = Sentinel(addresses).master_for(sentinel.name)  # type: ignore[no-untyped-call,unused-ignore]
     with FencedLock(client, "before"):

@@ -12,10 +12,10 @@ pytestmark = pytest.mark.timeout(240)
 
 
 @pytest.mark.full
-async def test_all_steps(shell: Shell, tmp_path: Path) -> None:
+async def test_demo_runs_all_steps_and_cleans_up(shell: Shell, tmp_path: Path) -> None:
     demo = shell.aioelect("demo", TMPDIR=str(tmp_path))
     assert await demo.exited(200) == 0, demo.out + demo.err
-    for verdict in ("one of three", "hand-over", "take-over", "qty = 120", "qty = 95"):
+    for verdict in ("one of three", "handover", "takeover", "qty = 120", "qty = 95"):
         assert f"=> {verdict}" in demo.out
     assert not demo.family() and not list(tmp_path.glob("aioelect-*"))
 
@@ -30,5 +30,5 @@ async def test_leaves_nothing_behind(shell: Shell, tmp_path: Path, moment: str, 
     await eventually(lambda: not demo.family() and not list(tmp_path.glob("aioelect-*")), PATIENCE)
 
 
-async def test_unreachable_server(shell: Shell) -> None:
+async def test_unreachable_server_exits_with_69(shell: Shell) -> None:
     await shell.call("demo", "--store=redis://127.0.0.1:1", code=69)

@@ -34,6 +34,6 @@ async def test_request_and_status(shell: Shell, redis: Redis) -> None:
     assert datetime.fromisoformat(job["next_run"]) > datetime.fromisoformat(job["last_run"]["started"])
 
 
-async def test_unknown_names(shell: Shell) -> None:
+async def test_unknown_scheduler_or_job_is_reported(shell: Shell) -> None:
     assert "no jobs" in (await shell.call("jobs", "shop", code=1)).err
     assert "no job 'typo'" in (await shell.call("jobs", "shop", "--run", "typo", code=64)).err

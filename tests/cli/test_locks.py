@@ -13,7 +13,7 @@ from support.proxy import Proxy
 from support.wait import eventually
 
 
-async def test_ls(shell: Shell, redis: Redis) -> None:
+async def test_ls_lists_the_locks_of_one_prefix(shell: Shell, redis: Redis) -> None:
     name = "[bold]:smile:" + "x" * 150
     async with FencedLock(redis, name, identity="pod-a", prefix="shop") as term:
         _, row = (await shell.call("ls", "--prefix=shop")).out.splitlines()
@@ -21,13 +21,13 @@ async def test_ls(shell: Shell, redis: Redis) -> None:
         assert (await shell.call("ls")).out == "nothing is held\n"
 
 
-async def test_show_leader(shell: Shell, redis: Redis) -> None:
+async def test_show_prints_the_leader_and_its_metadata(shell: Shell, redis: Redis) -> None:
     async with Elector(redis, "web", identity="pod-a", metadata={"port": "80"}).lead() as term:
         holder = {"identity": "pod-a", "token": term.token, "remaining": ANY, "metadata": {"port": "80"}}
         assert json.loads((await shell.call("show", "web", "--json")).out) == [{"name": "web", "holder": holder}]
 
 
-async def test_show_permits(shell: Shell, redis: Redis) -> None:
+async def test_show_lists_the_permits_of_a_semaphore(shell: Shell, redis: Redis) -> None:
     async with Semaphore(redis, "api", permits=2), Semaphore(redis, "api", permits=2), FencedLock(redis, "api#other"):
         shown = json.loads((await shell.call("show", "api", "--json")).out)
         assert [lock["name"] for lock in shown] == ["api#0", "api#1"]
@@ -46,7 +46,7 @@ async def test_watch_survives_an_outage(shell: Shell, redis: Redis, proxy: Proxy
     assert (await watch.exited(), watch.out) == (130, f"job: pod-a, token {term.token}\njob: nobody\n")
 
 
-async def test_step_down(shell: Shell, redis: Redis) -> None:
+async def test_step_down_ends_the_term_of_a_leader(shell: Shell, redis: Redis) -> None:
     async with Elector(redis, "web") as elector, FencedLock(redis, "job"):
         term = await elector.wait_elected()
         await shell.call("step-down", "web")

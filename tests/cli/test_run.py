@@ -62,7 +62,7 @@ def supervisor(run: Command) -> int:
 
 
 @pytest.mark.parametrize(("script", "code"), [("exit 7", 7), ("kill -9 $$", 137)])
-async def test_exit_code(shell: Shell, server: Server, script: str, code: int) -> None:
+async def test_exit_code_is_passed_on(shell: Shell, server: Server, script: str, code: int) -> None:
     await shell.call("run", "job", "--", "sh", "-c", script, code=code)
     assert not server.call("EXISTS", KEY)
 
@@ -76,7 +76,7 @@ async def test_environment_and_stdin(shell: Shell, redis: Redis) -> None:
     assert await run.exited() == 3
 
 
-async def test_bad_command(shell: Shell, tmp_path: Path) -> None:
+async def test_command_that_cannot_start_exits_with_126_or_127(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "broken").write_bytes(b"\x7fELF")
     await shell.call("run", "job", "--", "./missing", code=127)
     await shell.call("run", "job", "--", "./broken", code=126)
@@ -100,7 +100,7 @@ async def test_min_hold_turns_the_next_away(shell: Shell) -> None:
     assert not (expected.out or expected.err)
 
 
-async def test_permits(shell: Shell, redis: Redis) -> None:
+async def test_permits_limit_concurrent_commands(shell: Shell, redis: Redis) -> None:
     async with Semaphore(redis, "job", permits=1):
         await shell.call("run", "--wait=0", "--permits=1", "job", "--", "true", code=75)
         await shell.call("run", "--permits=2", "job", "--", "true")
@@ -188,7 +188,7 @@ async def test_loss_leaves_time_to_clean_up(shell: Shell, server: Server) -> Non
 
 
 @pytest.mark.full
-async def test_killed_supervisor(shell: Shell) -> None:
+async def test_command_ends_if_the_supervisor_is_killed(shell: Shell) -> None:
     run = await stubborn(shell, daemon=False)
     os.kill(supervisor(run), signal.SIGKILL)
     assert await run.exited() == 137
@@ -196,7 +196,7 @@ async def test_killed_supervisor(shell: Shell) -> None:
 
 
 @pytest.mark.full
-async def test_frozen_supervisor(shell: Shell, server: Server) -> None:
+async def test_loss_ends_the_command_even_if_the_supervisor_is_frozen(shell: Shell, server: Server) -> None:
     run = await stubborn(shell, daemon=False)
     os.kill(supervisor(run), signal.SIGSTOP)
     server.call("DEL", KEY)

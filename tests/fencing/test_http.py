@@ -21,7 +21,7 @@ async def check(client: AsyncClient) -> None:
         assert (await client.put("/a", headers={HEADER: text})).status_code == 400
 
 
-async def test_fastapi(redis: Redis) -> None:
+async def test_fastapi_dependency_checks_the_token(redis: Redis) -> None:
     app, fenced = FastAPI(), fastapi_dependency(RedisGuard(redis), lambda request: request.url.path)
 
     @app.put("/{sku}")
@@ -32,7 +32,7 @@ async def test_fastapi(redis: Redis) -> None:
         await check(client)
 
 
-async def test_aiohttp(redis: Redis) -> None:
+async def test_aiohttp_middleware_checks_the_token(redis: Redis) -> None:
     async def handle(request: web.Request) -> web.Response:
         return web.Response(text=request.headers.get(HEADER))
 

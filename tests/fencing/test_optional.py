@@ -42,7 +42,7 @@ def test_import_needs_no_driver() -> None:
 @pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("pool", [[], ["psycopg_pool"]], ids=["without-pool", "with-pool"])
-def test_pyright(tmp_path: Path, pool: list[str]) -> None:
+def test_pyright_infers_the_type_of_each_driver(tmp_path: Path, pool: list[str]) -> None:
     venv.create(tmp_path / "venv", symlinks=True)
     packages = next(tmp_path.glob("venv/lib/*/site-packages"))
     (packages / "aioelect").symlink_to(Path(aioelect.__file__).parent)

@@ -172,7 +172,7 @@ async def test_autocommit_is_refused(engine: Engine, async_engine: AsyncEngine) 
         pytest.fail("the block ran")
 
 
-def test_blocking_guard(engine: Engine) -> None:
+def test_blocking_guard_rejects_an_older_token(engine: Engine) -> None:
     guard = blocking.PostgresGuard(sessionmaker(engine))
     with Session(engine, expire_on_commit=False) as own:
         order = own.get_one(Order, 1)
@@ -205,7 +205,7 @@ def test_blocking_guard_checks_before_commit(engine: Engine) -> None:
     assert paid(engine) == 0
 
 
-def test_blocking_timeout(stocked: str) -> None:
+def test_blocking_transaction_times_out(stocked: str) -> None:
     engine = create_engine(stocked.replace("://", "+psycopg://"), poolclass=NullPool)
     guard = blocking.PostgresGuard(sessionmaker(engine))
     with pytest.raises(TransactionTimeout), guard.transaction(1, resource="stock", timeout=0.2) as session:
@@ -217,7 +217,7 @@ def test_wrong_guard_names_the_right_one() -> None:
         PostgresGuard(Session())
 
 
-async def test_prune(engine: Engine, sessions: Sessions) -> None:
+async def test_prune_deletes_only_old_rows(engine: Engine, sessions: Sessions) -> None:
     rows = [{"resource": str(days), "token": 1, "seen_at": datetime.now(UTC) - timedelta(days)} for days in (0, 3, 8)]
     with engine.begin() as connection:
         connection.execute(fences.insert(), rows)
@@ -229,7 +229,7 @@ async def test_prune(engine: Engine, sessions: Sessions) -> None:
         assert connection.scalars(select(fences.c.resource)).all() == ["0"]
 
 
-def test_alembic(postgres: str) -> None:
+def test_alembic_and_the_sql_create_the_same_table(postgres: str) -> None:
     metadata = MetaData()
     add_fence_table(metadata)
     with create_engine(postgres.replace("://", "+psycopg://"), poolclass=NullPool).begin() as connection:

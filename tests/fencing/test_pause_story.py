@@ -57,7 +57,9 @@ asyncio.run(main())
     ("form", "outcome", "qty"),
     [("unfenced", "written", 120), ("update", "StaleToken", 95), ("transaction", "LeaseLost", 95)],
 )
-def test_late_write(server: Server, stocked: str, form: str, outcome: str, qty: int) -> None:
+def test_late_write_of_a_frozen_holder_succeeds_only_without_a_guard(
+    server: Server, stocked: str, form: str, outcome: str, qty: int
+) -> None:
     execute(stocked, "ALTER SEQUENCE aioelect_token RESTART WITH 33")
     with Child(POD, [server.url, stocked, form, "A"]) as a:
         a.expect_sync(40, token=33)

@@ -260,7 +260,7 @@ async def test_missing_fence_table(target: Any) -> None:
 
 
 @pools
-async def test_update(guard: Guard, stocked: str) -> None:
+async def test_update_rejects_an_older_token(guard: Guard, stocked: str) -> None:
     for qty in (96, 95):
         assert await guard.update(34, "public.stock", {"sku": "a"}, {"qty": qty}) == 1
     assert await guard.update(34, "stock", {"sku": "missing"}, {"qty": 0}) == 0
@@ -279,7 +279,7 @@ async def test_update_joins_your_transaction(guard: Guard, stocked: str) -> None
 
 
 @pools
-async def test_trigger(guard: Guard, stocked: str) -> None:
+async def test_trigger_rejects_a_lower_token(guard: Guard, stocked: str) -> None:
     execute(stocked, fence_trigger("stock") * 2)
     execute(stocked, "UPDATE stock SET fence_token = 34")
     with pytest.raises(StaleToken, match="stock: token 33 is older than 34"):
@@ -302,7 +302,7 @@ async def test_sequence_outlives_the_store(target: Any) -> None:
             assert term.token == expected
 
 
-def test_unsupported_target() -> None:
+def test_unsupported_target_raises_without_showing_its_value() -> None:
     with pytest.raises(ConfigurationError, match="target is a str") as caught:
         PostgresGuard("postgresql://app:secret@localhost")
     assert "secret" not in str(caught.value)

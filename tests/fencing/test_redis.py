@@ -39,12 +39,12 @@ async def test_failed_script_counts_as_a_write(redis: Redis, script: str) -> Non
 
 
 @pytest.mark.parametrize("keys", [[], "qty", ["a}b"], ["{}"]])
-async def test_bad_keys(redis: Redis, keys: list[str]) -> None:
+async def test_invalid_keys_raise(redis: Redis, keys: list[str]) -> None:
     with pytest.raises(ConfigurationError, match="key"):
         await RedisGuard(redis).run(1, "return 1", keys)
 
 
-async def test_cluster(shared_cluster: Cluster, name: str) -> None:
+async def test_older_token_is_rejected_in_a_cluster(shared_cluster: Cluster, name: str) -> None:
     async with RedisCluster.from_url(shared_cluster.masters[0].url) as client:
         for key in (name, f"{{user}}:{name}", f"{{{name}"):
             await RedisGuard(client).set(34, key, 95)

@@ -25,7 +25,7 @@ def quantity(db: sqlite3.Connection) -> int:
     return int(db.execute("SELECT qty FROM stock").fetchone()["value"])
 
 
-def test_update(db: sqlite3.Connection) -> None:
+def test_update_rejects_an_older_token(db: sqlite3.Connection) -> None:
     guard = SqliteGuard(db)
     assert guard.update(34, "stock", {"sku": "a"}, {"qty": 95}) == 1
     assert guard.update(34, "stock", {"sku": "missing"}, {"qty": 0}) == 0
@@ -34,7 +34,7 @@ def test_update(db: sqlite3.Connection) -> None:
     assert quantity(db) == 95
 
 
-def test_transaction(db: sqlite3.Connection) -> None:
+def test_transaction_rejects_an_older_token(db: sqlite3.Connection) -> None:
     guard = SqliteGuard(db)
     with guard.transaction(34, resource="stock"):
         db.execute("UPDATE stock SET qty = 95")
@@ -104,7 +104,7 @@ async def test_each_permit_has_its_own_fence(db: sqlite3.Connection) -> None:
     ],
     ids=str,
 )
-def test_bad_arguments(db: sqlite3.Connection, wrong: dict[str, Any]) -> None:
+def test_invalid_arguments_raise(db: sqlite3.Connection, wrong: dict[str, Any]) -> None:
     arguments: dict[str, Any] = {"term": 1, "table": "stock", "where": {"sku": "a"}, "values": {}} | wrong
     with pytest.raises(ConfigurationError):
         SqliteGuard(db).update(**arguments)

@@ -89,15 +89,13 @@ def _election(url: str, workspace: Workspace, ttl: float) -> None:
     sent_at = workers.send_signal(first.who, signal.SIGTERM)
     stopped = workers.wait_for("stopped", first.who)
     second = _next_leader(workers, since=sent_at, resigned={first.who})
-    claim = f"hand-over in {(second.at - sent_at) * 1000:.0f} ms, with no overlap and a higher token"
+    claim = f"handover in {(second.at - sent_at) * 1000:.0f} ms, with no overlap and a higher token"
     _verdict(claim, stopped.at < second.at and first.token < second.token)
 
     _heading("3  A crash", "A killed leader can't release its lock, so the next waits until it expires.")
     sent_at = workers.send_signal(second.who, signal.SIGKILL)
     third = _next_leader(workers, since=sent_at, resigned={first.who})
-    _verdict(
-        f"take-over in {third.at - sent_at:.1f} s (ttl {ttl:g} s), with a higher token", second.token < third.token
-    )
+    _verdict(f"takeover in {third.at - sent_at:.1f} s (ttl {ttl:g} s), with a higher token", second.token < third.token)
 
 
 def _next_leader(workers: Processes, *, since: float, resigned: set[str]) -> Report:
@@ -115,7 +113,7 @@ def _late_write(url: str, sql: str, workspace: Workspace, ttl: float) -> None:
         _freeze_writer(Processes("pod", "AB", workspace), ttl, url=url, name=_new_name(), database=database, sql=sql)
         (qty,) = stock.execute("SELECT qty FROM stock").fetchone()
     if sql == _FENCED:
-        _verdict(f"qty = {qty}: the database refused the stale write", qty == 95)
+        _verdict(f"qty = {qty}: the database rejected the stale write", qty == 95)
     else:
         _verdict(f"qty = {qty}: the stale write stands. Neither renewal nor check() could help", qty == 120)
 

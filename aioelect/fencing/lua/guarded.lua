@@ -4,7 +4,7 @@
 -- KEYS[2+] the data's keys: KEYS[1+] of the script
 -- ARGV     token, how long the fence outlives the data in ms, then ARGV[1+] of the script
 -- Reply    {newest, what the script returned}   carried out; newest is the token itself
---          {newest}                             refused: a newer one has been seen; nothing was written
+--          {newest}                             rejected: a newer one has been seen; nothing was written
 --
 -- No shebang: with one, Redis 6.2 couldn't parse the script, and a full server would refuse to run it.
 local fence, token, retention = KEYS[1], ARGV[1], tonumber(ARGV[2])
@@ -13,7 +13,7 @@ local fence, token, retention = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local newest = redis.call('GET', fence)
 if newest and (#newest > #token or (#newest == #token and newest > token)) then return {newest} end
 
--- Store the token first: if the script fails half-way, it may have written, and older tokens must be refused after that.
+-- Store the token first: if the script fails half-way, it may have written, and older tokens must be rejected after that.
 redis.call('SET', fence, token)
 
 local function script(KEYS, ARGV)
