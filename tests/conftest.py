@@ -19,6 +19,7 @@ from support import soak
 from support.commands import Shell
 from support.etcd import Etcd
 from support.kubernetes import ApiServer, Kubernetes
+from support.kvrocks import Kvrocks
 from support.postgres import Postgres, database
 from support.programs import REDIS_VERSIONS
 from support.proxy import Proxy
@@ -30,6 +31,7 @@ from support.topologies import Cluster, SentinelGroup, start_replica_of
 FULL_FIXTURES = {
     "cluster",
     "kubernetes",
+    "kvrocks",
     "make_etcd",
     "make_postgres",
     "own_kubernetes",
@@ -160,6 +162,13 @@ def shared_cluster() -> Iterator[Cluster]:
     """A cluster for tests that do it no harm. It is not emptied between them."""
     with Cluster() as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="session")
+def kvrocks() -> Iterator[Server]:
+    """A Kvrocks server whose scripts may touch only declared keys. It is not emptied between tests."""
+    with Kvrocks() as server:
+        yield server
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ TIMEOUT = 10
 LONG = 30  # a ttl that no test waits for
 SHORT = 2
 
-WITH_RECORDS = ["memory", "redis", *REDIS_VERSIONS, "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
+WITH_RECORDS = ["memory", "redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
 
@@ -55,6 +55,8 @@ def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
             for voter in voters:  # as commission() does
                 voter.call("HSET", "aioelect:quorum", "run", voter.info()["run_id"], "since", 0)
             return lambda: stores.QuorumStore([voter.client() for voter in voters], longest_ttl=LONG)
+        case "kvrocks":
+            servers = fixture("kvrocks")
         case "sentinel" | "cluster":
             servers = fixture(f"shared_{kind}")
         case _:

@@ -17,6 +17,7 @@ CONDA_FORGE = {
     "redis-7.4": ["redis-server=7.4"],
     "redis-8.8": ["redis-server=8.8"],
     "valkey-9.1": ["valkey-server=9.1"],
+    "kvrocks-2.14": ["kvrocks=2.14"],
     "postgresql-18": ["postgresql=18"],
     "etcd-3.4": ["etcd=3.4"],
     "kubernetes-1.34": ["kubernetes-server=1.34", "kubernetes-client=1.34"],

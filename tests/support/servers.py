@@ -34,22 +34,31 @@ class Binary:
 
     path: Path
     version: tuple[int, ...]
-    is_valkey: bool
+    product: str
 
     @property
     def title(self) -> str:
         """Name and exact version, for people."""
-        return f"{'Valkey' if self.is_valkey else 'Redis'} {'.'.join(map(str, self.version))}"
+        return f"{self.product} {'.'.join(map(str, self.version))}"
 
 
 @cache
 def find_binary(version: str | None = None) -> Binary:
     """Find one of `REDIS_VERSIONS`. By default it is the server in PATH, or else the embedded one."""
-    path = find_program(f"{version.partition('-')[0]}-server", version) if version else _default_program()
+    product = version and version.partition("-")[0]
+    path = (
+        find_program(product if product == "kvrocks" else f"{product}-server", version)
+        if product
+        else _default_program()
+    )
     answer = subprocess.check_output([path, "--version"], text=True)
-    match = re.search(r"v=(\d+)\.(\d+)\.(\d+)", answer)
+    match = re.search(r"(?:v=|version )(\d+)\.(\d+)\.(\d+)", answer)
     assert match, answer
-    return Binary(path, tuple(map(int, match.groups())), is_valkey=not answer.startswith("Redis"))
+    return Binary(
+        path,
+        tuple(map(int, match.groups())),
+        product=next((one for one in ("Redis", "Kvrocks") if answer.title().startswith(one)), "Valkey"),
+    )
 
 
 def _default_program() -> Path:
@@ -264,12 +273,15 @@ class Server:
         settings["port"] = self.port
         return "\n".join([*(f"{key} {value}" for key, value in settings.items()), *self._lines, ""])
 
+    def _arguments(self) -> list[str]:
+        return [str(self.folder / "conf"), *([f"--{self._mode}"] if self._mode else [])]
+
     def _spawn(self) -> "subprocess.Popen[bytes]":
         config = self.folder / "conf"
         # A sentinel rewrites its file to remember what it learnt; a restart must not wipe that.
         if self._mode != "sentinel" or not config.exists():
             config.write_text(self._configuration())
-        argv = [*self._variables, str(self.binary.path), str(config), *([f"--{self._mode}"] if self._mode else [])]
+        argv = [*self._variables, str(self.binary.path), *self._arguments()]
         with (self.folder / "output").open("ab") as output:
             self._process = spawn(argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=self.folder)
         return self._process

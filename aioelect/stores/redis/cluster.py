@@ -7,13 +7,15 @@ from collections.abc import Callable, Sequence
 
 from redis.asyncio.cluster import ClusterNode, NodesManager, RedisCluster
 from redis.crc import key_slot
+from redis.exceptions import ClusterDownError
 
 from aioelect._util import clock
 from aioelect.errors import StoreUnavailable
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import Failure, checked, failed
+from aioelect.stores.redis.lookup import Lookup, first_answer
 from aioelect.stores.redis.pipeline import Command
-from aioelect.stores.redis.router import LOOKUP_TIMEOUT, Lookup, Router
+from aioelect.stores.redis.router import Router
 
 _REDIRECTIONS = 5
 
@@ -48,27 +50,28 @@ class ClusterRouter(Router):
         self._seeds = seeds
         self._remap = remap or (lambda address: address)
         self._owners: dict[int, Address] = {}
-        self._asked: list[ClusterNode] = []  # whose connections may be open, if a search was cancelled
+        self._asked: list[ClusterNode] = []  # whose connections may be open, if a lookup was cancelled
         self._lookup = Lookup(self._map_slots, fresh_for=0.25)
 
     async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
-        """See `Router`. A command that is redirected is sent again with all that follow it."""
+        """Send commands to the master of `key`. A command that is redirected is sent again with all that follow it."""
         deadline, slot = clock.now() + timeout, key_slot(key.encode())
         address = self._owners.get(slot) or await self._look_up_owner(slot, timeout)
         asking = False
         replies: list[object] = []
         for _ in range(_REDIRECTIONS):
-            for reply in await self._send(address, commands[len(replies) :], deadline - clock.now(), asking=asking):
+            remaining = commands[len(replies) :]
+            for reply in await self._send(address, key, remaining, deadline - clock.now(), asking=asking):
                 if isinstance(reply, Failure) and reply.reason in ("moved", "ask"):
                     address, asking = self._target(reply, address), reply.reason == "ask"
                     break
                 replies.append(reply)
             else:
                 return replies
-        raise Failure("tryagain", "the nodes redirect in a circle").error()
+        raise Failure("tryagain", "the nodes redirect in a circle").error(key)
 
     async def masters(self, timeout: float) -> Sequence[Address]:
-        """See `Router`."""
+        """Fetch the map of slots, and return the masters in it."""
         self._lookup.start()
         await self._lookup.wait(timeout)
         if not self._owners:
@@ -76,7 +79,7 @@ class ClusterRouter(Router):
         return sorted(set(self._owners.values()))
 
     async def aclose(self) -> None:
-        """See `Router`."""
+        """Close all connections for good."""
         await super().aclose()
         await self._lookup.aclose()
         await self._disconnect(self._asked.copy())
@@ -86,19 +89,19 @@ class ClusterRouter(Router):
         return self._owners.get(slot, masters[0])  # if nobody serves the slot, any node will say so
 
     async def _send(
-        self, address: Address, commands: Sequence[Command], timeout: float, *, asking: bool
+        self, address: Address, key: str, commands: Sequence[Command], timeout: float, *, asking: bool
     ) -> list[object]:
         if asking:
             commands = [part for command in commands for part in (("ASKING",), command)]
         try:
-            replies = await self.node(address).send(commands, timeout)
+            replies = await self.pipeline(address).send(commands, timeout)
         except StoreUnavailable:
             self._lookup.start()
             raise
         if any(failed(reply, "moved", "clusterdown") for reply in replies):
             self._lookup.start()
         if asking:
-            checked(replies[0])
+            checked(replies[0], key)
             return replies[1::2]
         return replies
 
@@ -108,18 +111,27 @@ class ClusterRouter(Router):
         return self._remap((host or asked[0], int(port)))
 
     async def _map_slots(self) -> None:
-        options = self._connector.pool_options(LOOKUP_TIMEOUT)
-        nodes = [ClusterNode(host, port, **options) for host, port in self._seeds.addresses()]
-        random.shuffle(nodes)  # a node that is cut off has an old map
-        manager = NodesManager(nodes, require_full_coverage=False, connection_kwargs=options, address_remap=self._remap)
-        self._asked += nodes
+        addresses = sorted(self._seeds.addresses())
+        random.shuffle(addresses)  # a node that is cut off has an old map
+        _, manager = await first_answer(addresses, self._ask_for_map)
+        nodes = {name: (node.host, int(node.port)) for name, node in manager.nodes_cache.items()}
+        self._seeds.update(set(nodes.values()))
+        self._owners = {slot: nodes[serving[0].name] for slot, serving in manager.slots_cache.items()}
+
+    async def _ask_for_map(self, address: Address) -> NodesManager:
+        options = self._connector.pool_options()
+        node = ClusterNode(*address, **options)
+        manager = NodesManager(
+            [node], require_full_coverage=False, connection_kwargs=options, address_remap=self._remap
+        )
+        self._asked.append(node)
         try:
             await manager.initialize()
         finally:
-            await self._disconnect(nodes)
-        addresses = {name: (node.host, int(node.port)) for name, node in manager.nodes_cache.items()}
-        self._seeds.update(set(addresses.values()))
-        self._owners = {slot: addresses[serving[0].name] for slot, serving in manager.slots_cache.items()}
+            await self._disconnect([node])
+        if not manager.slots_cache:
+            raise ClusterDownError("the node knows no slots")  # type: ignore[no-untyped-call,unused-ignore]
+        return manager
 
     async def _disconnect(self, nodes: list[ClusterNode]) -> None:
         await asyncio.gather(*(node.disconnect() for node in nodes), return_exceptions=True)

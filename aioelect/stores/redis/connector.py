@@ -1,4 +1,4 @@
-"""Connections like those of the user's client, but our own: a busy pool must not delay a renewal."""
+"""Makes our own connections with the options of the user's client, since a busy pool must not delay a renewal."""
 
 import socket
 import weakref
@@ -11,7 +11,7 @@ from redis.backoff import NoBackoff
 
 Address = tuple[str, int]
 
-CONNECT_TIMEOUT = 10.0
+CONNECT_TIMEOUT = 30.0  # generous, since TCP, TLS, AUTH, CLIENT SETNAME and SELECT each take a round trip
 
 # Prefixes of the options that tie a connection to its pool, or that we leave at their defaults.
 _NOT_COPIED = (
@@ -65,10 +65,9 @@ class Connector:
         connection.driver_info = connection.lib_name = connection.lib_version = None
         return cast(AbstractConnection, connection)
 
-    def pool_options(self, timeout: float) -> dict[str, Any]:
-        """Return the options for a redis-py pool that gives up after `timeout` seconds."""
-        timeouts = {"socket_timeout": timeout, "socket_connect_timeout": timeout}
-        return self._current_options() | timeouts | {"connection_class": self._class}
+    def pool_options(self) -> dict[str, Any]:
+        """Return the options for a redis-py pool. It has no timeouts, so the caller must set one."""
+        return self._current_options() | {"connection_class": self._class}
 
     def _current_options(self) -> dict[str, Any]:
         if source := self._source():  # the password may have been rotated
@@ -77,6 +76,7 @@ class Connector:
             "protocol": 2,  # needs no HELLO, and has no push messages
             "retry": Retry(NoBackoff(), 0),
             "socket_timeout": None,  # on Python 3.11, redis-py's timeout can swallow a cancellation
+            "socket_connect_timeout": None,
             "decode_responses": False,
             "health_check_interval": 0,
         }

@@ -31,21 +31,21 @@ _UNAVAILABLE = {
 }
 
 _REJECTED = {
-    "noauth": "Redis wants a password: give the client one",
-    "wrongpass": "Redis refused the user name or password: correct the client's credentials",
+    "noauth": "Redis requires a password: give the client one",
+    "wrongpass": "Redis rejected the user name or password: correct the client's credentials",
     "no password": "Redis has no password: give the client none",
     "noperm": "the Redis user lacks a permission: grant what the ACL line in the docs lists",
     "denied": "Redis refuses clients from other machines: give it a password, or change protected-mode",
     "no database": "Redis has no such database: correct the client's db",
     "no aof": "Redis keeps no append-only file: set appendonly yes, or pass fsync=False",
-    "wrongtype": "another program has written a key of this name: delete it, or choose another name or prefix",
+    "wrongtype": "another program has written this key, or one that begins with it: delete it, or use another prefix",
     "overflow": "the token counter has reached 2^53, beyond which Redis can't count exactly: choose another name",
     "moved": "the server is part of a cluster: use a RedisCluster client",
     "ask": "the server is part of a cluster: use a RedisCluster client",
     "no lua": "the server runs no Lua scripts: allow EVAL and EVALSHA; for fakeredis, install fakeredis[lua]",
     "noscript": "Redis doesn't keep scripts",
     "unknown command": "the server, or a proxy in front of it, lacks a command: use a newer one",
-    "other": "Redis refused the request",
+    "other": "Redis rejected the request",
 }
 
 # redis-py turns some codes into classes, and cuts them off the text.
@@ -87,15 +87,17 @@ class Failure:
     reason: str
     detail: str = ""
 
-    def error(self) -> StoreError:
-        """Return an exception to raise."""
-        detail = f" ({self.detail})" if self.detail else ""
+    def error(self, key: str | None = None) -> StoreError:
+        """Return an exception to raise. `key` is the main key of the request that has failed."""
+        details = ": ".join(filter(None, (key and f"key {key!r}", self.detail)))
+        detail = f" ({details})" if details else ""
         if self.reason in _UNAVAILABLE:
             return StoreUnavailable(_UNAVAILABLE[self.reason] + detail, reason=self.reason)
         return StoreRejected(_REJECTED[self.reason] + detail, reason=self.reason)
 
 
 CLOSED = Failure("connection", "it was closed")
+TIMEOUT = Failure("timeout")
 
 
 def failure_of(error: BaseException) -> Failure:
@@ -106,10 +108,13 @@ def failure_of(error: BaseException) -> Failure:
     if isinstance(error, MasterNotFoundError):
         return Failure("no master")
     if isinstance(error, TimeoutError):
-        return Failure("timeout")
+        return TIMEOUT
     if not isinstance(error, exceptions.RedisError):  # from a credential provider, so its text may contain a secret
         return Failure("connection", type(error).__name__)
     text = _ECHO.sub(r"\1", str(error))
+    if isinstance(error, exceptions.AuthenticationError):  # managed services and proxies use their own wording
+        reason = _reason_in(text)
+        return Failure(reason if reason in ("noauth", "no password") else "wrongpass", text)
     default = "other" if isinstance(error, exceptions.ResponseError) else "connection"
     return Failure(_BY_CLASS.get(type(error)) or _reason_in(text) or default, text)
 
@@ -121,10 +126,10 @@ def _reason_in(text: str) -> str | None:
     return next((reason for pattern, reason in _BY_TEXT.items() if re.search(pattern, text, re.IGNORECASE)), None)
 
 
-def checked(reply: object) -> object:
-    """Return a reply, or raise it if it is an error."""
+def checked(reply: object, key: str) -> object:
+    """Return the reply to a request for `key`, or raise it if it is an error."""
     if isinstance(reply, Failure):
-        raise reply.error()
+        raise reply.error(key)
     return reply
 
 
@@ -133,6 +138,6 @@ def failed(reply: object, *reasons: str) -> bool:
     return isinstance(reply, Failure) and reply.reason in reasons
 
 
-def unexpected(reply: object) -> StoreError:
+def unexpected(reply: object, key: str) -> StoreError:
     """Return the exception for a reply that is an error, or has the wrong shape."""
-    return (reply if isinstance(reply, Failure) else Failure("connection", "unexpected reply")).error()
+    return (reply if isinstance(reply, Failure) else Failure("connection", "unexpected reply")).error(key)

@@ -1,21 +1,28 @@
 """The names of keys and channels, and what a lock's key contains."""
 
+import math
 import re
 from typing import NamedTuple
 
 from aioelect._core.store import Claim, Holder
+
+FENCE_MS = 60_000  # a token counter outlives its lock by this much; after that, the server's clock keeps tokens rising
 
 _PERMIT = re.compile(r"(.+)(#[0-9]{1,3})")
 _LOCK = re.compile(r"\{([^{}]+)\}(#[0-9]{1,3})?")
 
 
 class Keys(NamedTuple):
-    """The keys of one name, in the order in which the scripts take them."""
+    """The keys of one name."""
 
     lock: str
     fence: str
     queue: str
     waiters: str
+
+    def locks(self, permits: int) -> list[str]:
+        """Return the key of each permit of a semaphore, or with 0 permits the key of the lock."""
+        return [f"{self.lock}{permit}" for permit in range(permits)] if permits else [self.lock]
 
 
 class Layout:
@@ -31,7 +38,7 @@ class Layout:
         return _keys(f"{self.prefix}:{{{name}}}{permit}")
 
     def semaphore(self, name: str) -> Keys:
-        """Return the keys of a semaphore. Its `lock` never exists: the scripts append the number of a permit."""
+        """Return the keys of a semaphore. Its `lock` never exists: the number of a permit is appended to it."""
         return _keys(f"{self.prefix}:{{{name}}}#")
 
     def record(self, name: str) -> str:
@@ -63,6 +70,11 @@ def parse_holder(description: bytes, token: bytes | None, pttl: int) -> Holder:
     identity, _, metadata = description.decode(errors="replace").partition("\n")
     number = int(token) if token and token.isdigit() else None
     return Holder(identity or None, number, pttl / 1000 if pttl >= 0 else None, metadata or None)
+
+
+def milliseconds(seconds: float) -> int:
+    """Round up, so that a key never expires before we expect it to."""
+    return math.ceil(seconds * 1000)
 
 
 def _keys(lock: str) -> Keys:

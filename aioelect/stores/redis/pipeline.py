@@ -1,9 +1,20 @@
-"""One redis-py connection that all tasks share. Commands that come together go out in one write."""
+"""The requests to one server. All tasks share one connection, and commands that come together go out in one write.
+
+A connection that doesn't answer may be dead or merely slow, and only time can tell which. It is therefore kept, while
+new requests wait for whichever comes first: its reply, or the handshake of another connection.
+
+    CONNECTING --> READY <--> SILENT
+                     |
+                     +--> RETIRED
+
+Every state can end in CLOSED.
+"""
 
 import asyncio
+import enum
+import math
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
 
 import hiredis
 from redis.asyncio.connection import AbstractConnection
@@ -11,85 +22,222 @@ from redis.exceptions import ResponseError
 
 from aioelect._util.tasks import spawn
 from aioelect.stores.redis.connector import CONNECT_TIMEOUT
-from aioelect.stores.redis.errors import CLOSED, Failure, failure_of
+from aioelect.stores.redis.errors import CLOSED, TIMEOUT, Failure, failure_of
 
 Command = tuple[str | bytes | int, ...]
 
+_SILENT_AFTER = 1 / 4  # of a request's timeout
+_MAX_CONNECTIONS = 4
+_SPARE_LIFETIME = 10.0  # a silent or unused connection is closed after this many seconds without a reply
+_TIMER_RESOLUTION = 0.01  # each check looks at all requests, so checks must not follow each other too closely
 
-@dataclass(slots=True, eq=False)
+
+class _State(enum.Enum):
+    CONNECTING = enum.auto()
+    READY = enum.auto()
+    SILENT = enum.auto()  # a reply is overdue, so it takes no new requests until one arrives
+    RETIRED = enum.auto()  # it leads to a replica, and closes when no caller waits for it
+    CLOSED = enum.auto()
+
+
 class _Request:
-    commands: list[bytes]
-    future: asyncio.Future[list[object]]
-    replies: list[object] = field(default_factory=list)
+    """Commands that are sent together. The future is done when the caller no longer waits for their replies."""
 
+    __slots__ = ("count", "data", "deadline", "future", "replies", "sent_at", "timeout")
 
-@dataclass(slots=True)
-class _Batch:
-    """Requests that were made in one turn of the event loop, with the same timeout. They share a timer."""
-
-    requests: set[_Request]
-    timer: asyncio.TimerHandle | None = None
+    def __init__(self, commands: Sequence[Command], timeout: float, future: asyncio.Future[list[object]]) -> None:
+        self.data = b"".join(map(hiredis.pack_command, commands))  # type: ignore[arg-type]
+        self.count = len(commands)
+        self.timeout = timeout
+        self.future = future
+        self.replies: list[object] = []
+        self.deadline = self.sent_at = math.inf
 
 
 class Pipeline:
-    """Matches replies to requests by their order.
+    """Chooses a connection for each request, and enforces all timeouts with one timer."""
 
-    A timeout fails only its own request. The pipeline then retires: it takes no new requests, and closes when the
-    others have their replies or timeouts.
-    """
+    def __init__(self, make_connection: Callable[[], AbstractConnection]) -> None:
+        self._make_connection = make_connection
+        self._loop = asyncio.get_running_loop()
+        self._connections: list[_Connection] = []  # the oldest comes first
+        self._current: _Connection | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._new: list[_Request] = []  # their timeouts have not started yet
+        self._queued: list[_Request] = []  # they wait for a connection
+        self._timer: asyncio.TimerHandle | None = None
 
-    def __init__(self, connection: AbstractConnection) -> None:
-        self.connecting = True
+    @property
+    def backlog(self) -> int:
+        """The number of requests that the server has yet to answer, including those that have timed out."""
+        return len(self._queued) + sum(connection.backlog for connection in self._connections)
+
+    def send(self, commands: Sequence[Command], timeout: float) -> asyncio.Future[list[object]]:
+        """Return the future of the replies. An error reply is a `Failure` among them."""
+        request = _Request(commands, timeout, self._loop.create_future())
+        if not self._new:
+            # Nothing is written before the loop's next iteration. If the loop is blocked until then, that time must
+            # not count against the server.
+            self._loop.call_soon(self._start_timeouts)
+        self._new.append(request)
+        self._dispatch(request)
+        return request.future
+
+    def close(self) -> set[asyncio.Task[None]]:
+        """Fail all requests and close the connections. Return the tasks that are still closing their sockets."""
+        _fail(self._take_queued(), CLOSED)
+        for connection in self._connections.copy():
+            connection.close()
+        self._new.clear()
+        if self._timer:
+            self._timer.cancel()
+            self._timer = None
+        return self._tasks.copy()
+
+    def _dispatch(self, request: _Request) -> None:
+        # Staying with one connection for as long as it answers keeps the requests in order.
+        if not (self._current and self._current.is_in(_State.READY)):
+            self._current = next((one for one in self._connections if one.is_in(_State.READY)), None)
+        if self._current:
+            self._current.send(request)
+            return
+        self._queued.append(request)
+        recently = self._loop.time() - _SILENT_AFTER * max(request.timeout, _TIMER_RESOLUTION)
+        if not any(one.is_in(_State.CONNECTING) and one.quiet_since > recently for one in self._connections):
+            self._connect()
+
+    def _connect(self) -> None:
+        if len(self._connections) >= _MAX_CONNECTIONS:
+            # The newest makes room. If the server is merely slow, the older ones are closer to an answer.
+            unused = [connection for connection in self._connections[1:] if not connection.has_callers()]
+            if not unused:
+                return
+            self._connections.remove(unused[-1])
+            unused[-1].close()
+        connection = _Connection(self._make_connection(), self._on_change)
+        self._connections.append(connection)
+        self._tasks.add(connection.task)
+        connection.task.add_done_callback(self._tasks.discard)
+
+    def _on_change(self, connection: "_Connection", connect_failure: Failure | None) -> None:
+        """React to a connection that has become ready, retired or closed."""
+        if connection not in self._connections:
+            return
+        if connection.state is _State.CLOSED:
+            self._connections.remove(connection)
+        if connect_failure:
+            _fail(self._take_queued(), connect_failure)
+        for request in self._take_queued():
+            self._dispatch(request)
+        if self._connections:
+            self._check_by(self._loop.time() + _TIMER_RESOLUTION)
+
+    def _take_queued(self) -> list[_Request]:
+        requests, self._queued = self._queued, []
+        return [request for request in requests if not request.future.done()]
+
+    def _start_timeouts(self) -> None:
+        now, shortest = self._loop.time(), math.inf
+        for request in self._new:
+            request.deadline = now + request.timeout
+            shortest = min(shortest, request.timeout)
+        self._new.clear()
+        self._check_by(now + _SILENT_AFTER * shortest)
+
+    def _check_by(self, when: float) -> None:
+        if when < (self._timer.when() if self._timer else math.inf):
+            if self._timer:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(when, self._on_timer)
+
+    def _on_timer(self) -> None:
+        # One more iteration of the loop lets us read the replies that arrived while it was blocked.
+        self._timer = None
+        self._loop.call_soon(self._check, self._loop.time())
+
+    def _check(self, now: float) -> None:
+        """Apply all time limits, and set the timer for the next one."""
+        due = _expire(self._queued, now)
+        self._queued = self._take_queued()
+        for connection in self._connections.copy():
+            due = min(due, connection.check(now, is_current=connection is self._current))
+        self._check_by(max(due, now + _TIMER_RESOLUTION))
+
+
+class _Connection:
+    """One redis-py connection. It matches replies to requests by their order."""
+
+    def __init__(
+        self, connection: AbstractConnection, on_change: Callable[["_Connection", Failure | None], None]
+    ) -> None:
         self._connection = connection
+        self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
-        self._pending: dict[_Request, _Batch] = {}
-        self._new_batches: dict[float, _Batch] = {}
         self._has_unsent = asyncio.Event()
-        self._timed_out = False
-        self._retired = False
+        self.state = _State.CONNECTING
+        self.quiet_since = self._loop.time()
         self.task = spawn(self._run())
         self.task.add_done_callback(lambda _: self.close())
 
     @property
-    def usable(self) -> bool:
-        """Whether it takes new requests."""
-        return not (self._retired or (self.connecting and self._timed_out) or self.task.cancelling())
+    def backlog(self) -> int:
+        return len(self._unsent) + len(self._sent)
 
-    def send(self, commands: Sequence[Command], timeout: float) -> asyncio.Future[list[object]]:
-        """Return the future of the replies. An error reply is a `Failure` among them."""
-        packed = [hiredis.pack_command(command) for command in commands]  # type: ignore[arg-type]
-        request = _Request(packed, self._loop.create_future())
-        timeout = round(timeout, 3)
-        if timeout not in self._new_batches:
-            self._new_batches[timeout] = _Batch(set())
-            self._loop.call_soon(self._start_timer, timeout)  # not yet: nothing is sent until this turn is over
-        batch = self._pending[request] = self._new_batches[timeout]
-        batch.requests.add(request)
+    def is_in(self, state: _State) -> bool:
+        # The end of `asyncio.run()` cancels our task, and a release may arrive before the task has noticed.
+        return self.state is state and not self.task.cancelling()
+
+    def has_callers(self) -> bool:
+        return not all(request.future.done() for request in (*self._unsent, *self._sent))
+
+    def send(self, request: _Request) -> None:
         self._unsent.append(request)
         self._has_unsent.set()
-        return request.future
 
-    def retire(self) -> None:
-        """Close after the last pending request."""
-        self._retired = True
-        if not self._pending:
+    def check(self, now: float, *, is_current: bool) -> float:
+        """Apply the time limits of this connection and its requests. Return when the next one is due."""
+        due = _expire((*self._unsent, *self._sent), now)
+        if self.state is _State.READY and self.backlog:
+            # A request that is not written yet will be in a moment.
+            silent_at = min(
+                max(min(request.sent_at, now), self.quiet_since) + _SILENT_AFTER * request.timeout
+                for request in (*self._unsent, *self._sent)
+            )
+            if silent_at > now:
+                return min(due, silent_at)
+            self.state = _State.SILENT
+        if self.state is _State.CONNECTING or (self.state is _State.READY and is_current):
+            return due
+        close_at = now if self.state is _State.RETIRED else self.quiet_since + _SPARE_LIFETIME
+        if close_at > now:
+            return min(due, close_at)
+        if not self.has_callers():
             self.close()
+        return due
 
-    def close(self, failure: Failure = CLOSED) -> None:
-        """Close now, and fail the pending requests."""
-        self._retired, self.connecting = True, False
+    def close(self, failure: Failure | None = None) -> None:
+        if self.state is _State.CLOSED:
+            return
+        connect_failure = failure if self.state is _State.CONNECTING else None
+        self.state = _State.CLOSED
         if not self.task.cancelling():
             self.task.cancel()
-        for request in list(self._pending):
-            self._finish(request, failure)
+        _fail((*self._sent, *self._unsent), failure or CLOSED)
+        self._on_change(self, connect_failure)
+
+    def _enter(self, state: _State) -> None:
+        if self.state is not _State.CLOSED:
+            self.state = state
+            self._on_change(self, None)
 
     async def _run(self) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 await self._connection.connect()  # type: ignore[no-untyped-call]
-            self.connecting = False
+            self.quiet_since = self._loop.time()
+            self._enter(_State.READY)
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._read())
                 await self._write()
@@ -104,11 +252,18 @@ class Pipeline:
             self._has_unsent.clear()
             if not self._connection.is_connected:  # redis-py would reconnect, and mix up the replies
                 return
-            requests = [request for request in self._unsent if request in self._pending]
+            requests = [request for request in self._unsent if not request.future.done()]
             self._unsent.clear()
+            if not requests:
+                continue
+            now = self._loop.time()
+            if not self._sent:
+                self.quiet_since = now
+            for request in requests:
+                request.sent_at = now
             self._sent += requests
-            if data := b"".join([command for request in requests for command in request.commands]):
-                await self._connection.send_packed_command(data, check_health=False)
+            data = b"".join([request.data for request in requests])
+            await self._connection.send_packed_command(data, check_health=False)
 
     async def _read(self) -> None:
         while True:
@@ -118,64 +273,27 @@ class Pipeline:
                 if not self._sent:  # the server says why it hangs up
                     raise
                 reply = failure_of(error)
-                self._retired |= reply.reason == "readonly"  # after a failover, the host name may lead elsewhere
+                if reply.reason == "readonly":
+                    self._enter(_State.RETIRED)  # after a failover, the host name may lead to the new master
+            self.quiet_since = self._loop.time()
             request = self._sent[0]
             request.replies.append(reply)
-            if len(request.replies) == len(request.commands):
-                self._finish(self._sent.popleft())
-                if self._retired:
-                    self.retire()
+            if len(request.replies) == request.count:
+                self._sent.popleft()
+                if not request.future.done():
+                    request.future.set_result(request.replies)
+            if self.state is _State.SILENT:
+                self._enter(_State.READY)
 
-    def _start_timer(self, timeout: float) -> None:
-        batch = self._new_batches.pop(timeout)
-        # By way of call_soon(), so that a reply that came while the loop was blocked is read first.
-        batch.timer = self._loop.call_later(timeout, self._loop.call_soon, self._on_timeout, batch)
 
-    def _on_timeout(self, batch: _Batch) -> None:
-        for request in list(batch.requests):
-            self._timed_out = True
-            self._finish(request, Failure("timeout"))
-            if self._retired or not self.connecting:
-                self.retire()
+def _expire(requests: Iterable[_Request], now: float) -> float:
+    """Fail the requests whose deadline has passed. Return the earliest deadline of the others."""
+    pending = [request for request in requests if not request.future.done()]
+    _fail((request for request in pending if request.deadline <= now), TIMEOUT)
+    return min((request.deadline for request in pending if request.deadline > now), default=math.inf)
 
-    def _finish(self, request: _Request, failure: Failure | None = None) -> None:
-        if batch := self._pending.pop(request, None):
-            batch.requests.remove(request)
-            if batch.timer and not batch.requests:
-                batch.timer.cancel()
-        if request.future.done():
-            return
-        if failure:
+
+def _fail(requests: Iterable[_Request], failure: Failure) -> None:
+    for request in requests:
+        if not request.future.done():
             request.future.set_exception(failure.error())
-        else:
-            request.future.set_result(request.replies)
-
-
-class Node:
-    """One server. Replaces its pipeline when that fails."""
-
-    def __init__(self, make_connection: Callable[[], AbstractConnection]) -> None:
-        self._make_connection = make_connection
-        self._pipelines: list[Pipeline] = []
-        self._current: Pipeline | None = None
-
-    def send(self, commands: Sequence[Command], timeout: float) -> asyncio.Future[list[object]]:
-        """See `Pipeline`."""
-        if not (self._current and self._current.usable):
-            self._current = next((pipeline for pipeline in self._pipelines if pipeline.usable), None) or self._open()
-        return self._current.send(commands, timeout)
-
-    def close(self) -> list[asyncio.Task[None]]:
-        """Close the pipelines, and return their tasks."""
-        for pipeline in self._pipelines:
-            pipeline.close()
-        return [pipeline.task for pipeline in self._pipelines]
-
-    def _open(self) -> Pipeline:
-        # The oldest handshake goes on. If each takes longer than a request may, none would ever finish otherwise.
-        for slow in [pipeline for pipeline in self._pipelines if pipeline.connecting][1:]:
-            slow.retire()
-        pipeline = Pipeline(self._make_connection())
-        self._pipelines.append(pipeline)
-        pipeline.task.add_done_callback(lambda _: self._pipelines.remove(pipeline))
-        return pipeline

@@ -7,6 +7,7 @@ before its first request, which covers Redlock's rule that the time of the vote 
 
 import asyncio
 import itertools
+import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
@@ -27,13 +28,16 @@ T = TypeVar("T")
 
 _SPLIT_PAUSE = 0.005  # at first; it grows with the time that the rounds have taken
 _UNCONFIRMED_PAUSE = 0.2
+_WITHDRAWAL_TIMEOUT = 10.0  # no caller waits for a withdrawal
+# A burst runs at the pace of the majority, so requests would pile up at a slower server, in front of its renewals.
+_MAX_LAG = 500  # requests
 
 
 class QuorumStore:
     """Locks on several independent Redis or Valkey servers, a minority of which may fail or lose its data.
 
     This is Salvatore Sanfilippo's Redlock, with a second round trip that records a fencing token. It keeps no records,
-    so `Scheduler`, `Partitions` and `request_step_down()` refuse it.
+    so `Scheduler`, `Partitions` and `request_step_down()` don't accept it.
 
     Args:
         clients: a `redis.asyncio.Redis` for each server: 3, 5 or another odd number.
@@ -42,7 +46,7 @@ class QuorumStore:
             that is new, restarted or emptied doesn't vote for this long.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: If an argument is invalid.
 
     Examples:
         >>> store = QuorumStore([Redis(host=host) for host in ("redis-a", "redis-b", "redis-c")])
@@ -70,19 +74,17 @@ class QuorumStore:
         If it fails or is cancelled, some of the servers may vote.
 
         Raises:
-            StoreError: a server refused, or didn't answer within `timeout` seconds.
+            StoreError: If a server rejects the request, or doesn't answer within `timeout` seconds.
         """
         for voter in self._voters:
             if error := await voter.answer(voter.commission(timeout=timeout)):
                 raise type(error)(f"{voter.address}: {error}", reason=error.reason)
 
     def check_ttl(self, ttl: float) -> None:
-        """See `LimitedStore`."""
         if ttl > self._longest_ttl:
             raise validation.invalid_argument("ttl", ttl, f"at most the store's longest_ttl, {self._longest_ttl:g} s")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        """See `Store`."""
         began = clock.now()
         while not (answer := await self._round(claim, began + timeout, waiting=queue)):
             elapsed = clock.now() - began
@@ -92,12 +94,10 @@ class QuorumStore:
         return answer
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        """See `Store`."""
         round_ = next(self._rounds)
         return self._verdict(await self._ask(lambda voter: voter.renew(claim, round_, timeout=timeout), bool))
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        """See `Store`."""
         round_ = next(self._rounds)
         requests = self._send(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
         for request in requests.values():
@@ -105,7 +105,6 @@ class QuorumStore:
         return self._verdict(await self._collect(requests, bool))
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """See `Store`."""
         answers = await self._ask(lambda voter: voter.holder(name, timeout=timeout), lambda one: one and one.token)
         holders = [answer for answer in answers.values() if isinstance(answer, Holder)]
         free = sum(answer is None for answer in answers.values())
@@ -115,14 +114,12 @@ class QuorumStore:
 
     @contextmanager
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
-        """See `Store`."""
         with ExitStack() as stack:
             for voter in self._voters:
                 stack.enter_context(voter.watch(name, hint, waiter))
             yield
 
     async def aclose(self) -> None:
-        """See `Store`."""
         loop = asyncio.get_running_loop()
         if releases := [task for task in self._releases.copy() if task.get_loop() is loop]:
             await asyncio.wait(releases, timeout=timing.RELEASE_TIMEOUT)
@@ -130,15 +127,18 @@ class QuorumStore:
 
     async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
         """Hold one vote, and withdraw from it unless we win. Return None if nobody is known to have won."""
-        round_, timeout = next(self._rounds), (deadline - clock.now()) / 2
-        votes = await self._ask(
-            lambda voter: voter.vote(claim, round_, self._highest_token, waiting=waiting, timeout=timeout), type
+        round_, timeout = next(self._rounds), deadline - clock.now()
+        requests = self._send(
+            lambda voter: voter.vote(
+                claim, round_, self._highest_token, waiting=waiting, max_backlog=self._max_backlog(), timeout=timeout
+            )
         )
+        votes = await self._collect(requests, type, tie_break_until=deadline - timeout / 2)
         tokens = [vote.token for vote in votes.values() if isinstance(vote, Yes)]
         noes = [vote for vote in votes.values() if isinstance(vote, No)]
         if len(tokens) >= self._majority:
             self._check_run_ids()
-            token = max(tokens)
+            token, timeout = max(tokens), deadline - clock.now()
             confirmations = await self._ask(lambda voter: voter.confirm(claim, round_, token, timeout=timeout), bool)
             if self._verdict(confirmations):
                 self._highest_token = max(self._highest_token, token)
@@ -152,6 +152,10 @@ class QuorumStore:
         if winner := next((no for no in noes if no.confirmed), None):
             return Held(min(no.remaining if no.confirmed else _UNCONFIRMED_PAUSE for no in noes), winner.identity)
         return None
+
+    def _max_backlog(self) -> int:
+        """Return the backlog above which a server is left out of a vote. Only a minority can exceed it."""
+        return sorted(voter.backlog for voter in self._voters)[self._majority - 1] + _MAX_LAG
 
     def _finish_before_closing(self, release: asyncio.Task[object]) -> None:
         """Make `aclose()` wait for a release on one server, which may outlast the request that started it."""
@@ -170,16 +174,26 @@ class QuorumStore:
         return {voter: spawn(send(voter)) for voter in self._voters}
 
     async def _collect(
-        self, requests: Mapping[Voter, asyncio.Task[T | StoreError]], key: Callable[[T], Hashable]
+        self,
+        requests: Mapping[Voter, asyncio.Task[T | StoreError]],
+        key: Callable[[T], Hashable],
+        *,
+        tie_break_until: float = math.inf,
     ) -> dict[Voter, T | StoreError]:
-        """Return the answers once a majority has the same `key`, or all have come. Slower requests go on."""
-        pending = set(requests.values())
+        """Return the answers once a majority has the same `key`, or all have come. Slower requests go on.
+
+        If a majority has answered but disagrees, wait for the others only until `tie_break_until`.
+        """
+        pending, timeout = set(requests.values()), None
         while True:
-            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            done, pending = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             answers = {voter: task.result() for voter, task in requests.items() if task.done()}
             tally = Counter(type(one) if isinstance(one, StoreError) else key(one) for one in answers.values())
-            if not pending or max(tally.values()) >= self._majority:
+            if not done or not pending or max(tally.values()) >= self._majority:
                 return answers
+            answered = sum(not isinstance(answer, StoreError) for answer in answers.values())
+            if answered >= self._majority and tie_break_until < math.inf:
+                timeout = tie_break_until - clock.now()
 
     def _verdict(self, answers: Mapping[Voter, bool | StoreError]) -> bool:
         for verdict in True, False:
@@ -194,7 +208,8 @@ class QuorumStore:
         rejections = [error for error in errors.values() if isinstance(error, StoreRejected)]
         if len(rejections) >= self._majority:
             return StoreRejected(message, reason=rejections[0].reason)
-        return StoreUnavailable(message, reason="no majority")
+        timed_out = any(error.reason == "timeout" for error in errors.values())
+        return StoreUnavailable(message, reason="timeout" if timed_out else "no majority")
 
     def _check_run_ids(self) -> None:
         for one, other in itertools.combinations(self._voters, 2):
@@ -204,7 +219,7 @@ class QuorumStore:
 
 
 async def _withdraw(voter: Voter, claim: Claim, round_: int) -> None:
-    await voter.answer(voter.release(claim, round_, again=True, keep=0, timeout=timing.RELEASE_TIMEOUT))
+    await voter.answer(voter.release(claim, round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT))
 
 
 def _independent(client: object) -> Redis:

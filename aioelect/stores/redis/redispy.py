@@ -10,7 +10,7 @@ from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect._util import clock
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, failed, unexpected
-from aioelect.stores.redis.locks import FENCE_MS, milliseconds
+from aioelect.stores.redis.keys import FENCE_MS, milliseconds
 from aioelect.stores.redis.script_registry import Script, ScriptRegistry
 
 _SCRIPT = Script("redispy")
@@ -21,7 +21,7 @@ _highest_tokens: WeakKeyDictionary[Connections, int] = WeakKeyDictionary()
 
 
 class RedisPyStore:
-    """See `Store`.
+    """A `Store` whose locks exclude those of redis-py.
 
     Attributes:
         detached: if set, the end of a term leaves its key alone.
@@ -40,7 +40,6 @@ class RedisPyStore:
         return self._chosen_value or f"{_MARK}{owner[8:12]}4{owner[13:16]}8{owner[17:]}".encode()
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        """See `Store`."""
         match reply := await self._run("acquire", claim, timeout):
             case int(token):
                 _highest_tokens[self._connections] = token
@@ -48,27 +47,22 @@ class RedisPyStore:
             case [int(pttl), int(marked)]:
                 pause = max(self._sleep, _SLOW_POLL) if marked else self._sleep
                 return Held(pause if pttl < 0 else min(pause, pttl / 1000))
-        raise unexpected(reply)
+        raise unexpected(reply, claim.name)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        """See `Store`."""
         return await self._if_ours("renew", claim, timeout)
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        """See `Store`."""
         return self.detached or await self._if_ours("release", claim, timeout)
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """See `Store`."""
-        found = checked(*await self._connections.execute(name, ("GET", name), timeout=timeout))
-        return None if found is None else Holder(None, None, None)
+        (found,) = await self._connections.execute(name, ("GET", name), timeout=timeout)
+        return None if checked(found, name) is None else Holder(None, None, None)
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
-        """See `Store`."""
         return self._connections.watch(self._channel(name), hint, waiter)
 
     async def aclose(self) -> None:
-        """See `Store`."""
         await self._connections.aclose()
 
     async def _if_ours(self, request: str, claim: Claim, timeout: float) -> bool:
@@ -76,7 +70,7 @@ class RedisPyStore:
         reply = await self._run(request, claim, timeout)
         if failed(reply, "tryagain") and not self._chosen_value:
             reply = await self._run(request, claim, deadline - clock.now(), fence=False)
-        return not failed(reply, "wrongtype") and checked(reply) == 1
+        return not failed(reply, "wrongtype") and checked(reply, claim.name) == 1
 
     async def _run(self, request: str, claim: Claim, timeout: float, *, fence: bool = True) -> object:
         name, ttl, highest = claim.name, milliseconds(claim.ttl), _highest_tokens.get(self._connections, 0)

@@ -1,35 +1,80 @@
 """Waiting until replicas, or the disk, have a lock."""
 
+import asyncio
+import math
+from typing import NamedTuple
+
+from redis.asyncio import Redis, RedisCluster
+from redis.crc import key_slot
+
+from aioelect._util.tasks import spawn
+from aioelect.errors import StoreError
 from aioelect.stores.redis.connections import Connections
-from aioelect.stores.redis.errors import Failure, checked
+from aioelect.stores.redis.errors import CLOSED, Failure, checked
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.script_registry import RENEW
 
 _LAG = 0.25  # the server notices up to 0.1 s late that the time for WAIT is over, and its reply has to travel
 
 
-class Replicas:
-    """Confirms locks. It needs connections of its own, since WAIT holds up all commands behind it."""
+class _Group(NamedTuple):
+    """What confirmations must have in common to share a WAIT."""
 
-    def __init__(self, connections: Connections, count: int, *, fsync: bool) -> None:
-        self._connections = connections
+    loop: asyncio.AbstractEventLoop
+    slot: int | None
+    timeout: float
+
+
+class _Batch(NamedTuple):
+    renewals: list[Command]
+    task: asyncio.Task[list[object] | StoreError]
+
+
+class Replicas:
+    """Confirms locks. It needs connections of its own, since WAIT holds up all commands behind it.
+
+    For the same reason, locks that are granted together share one WAIT. Otherwise a burst would take one round trip to
+    the replicas for each lock in turn.
+    """
+
+    def __init__(self, client: Redis | RedisCluster, count: int, *, fsync: bool) -> None:
+        self._connections = Connections(client)
+        self._is_cluster = isinstance(client, RedisCluster)
         self._count = count
         self._wait: Command = ("WAITAOF", 1, count) if fsync else ("WAIT", count)
+        self._unsent: dict[_Group, _Batch] = {}
 
     async def confirm(self, key: str, value: str, ttl_ms: int, *, timeout: float) -> None:
         """Raise StoreUnavailable unless the lock is confirmed in time."""
-        renew = "EVAL", RENEW.source, 1, key, value, ttl_ms  # WAIT covers only what its own connection has written
-        patience = max(1, int(1000 * max(timeout / 2, timeout - _LAG)))  # 0 would mean forever
-        replies = await self._connections.execute(key, renew, (*self._wait, patience), timeout=timeout)
-        held, reply = map(checked, replies)
+        slot = key_slot(key.encode()) if self._is_cluster else None
+        group = _Group(asyncio.get_running_loop(), slot, math.floor(timeout * 20) / 20)
+        if group not in self._unsent or self._unsent[group].task.done():
+            self._unsent[group] = _Batch([], spawn(self._send(group, key)))
+        batch = self._unsent[group]
+        position = len(batch.renewals)
+        batch.renewals.append(("EVAL", RENEW.source, 1, key, value, ttl_ms))  # WAIT covers only its own connection
+        await asyncio.wait({batch.task})
+        replies = CLOSED.error() if batch.task.cancelled() else batch.task.result()
+        if isinstance(replies, StoreError):
+            raise type(replies)(str(replies), reason=replies.reason)  # each caller needs its own exception
+
+        held, reply = checked(replies[position], key), checked(replies[-1], key)
         saved, count = reply if isinstance(reply, list) else (1, reply)
         if held != 1:
-            raise Failure("timeout", "the lock was gone before it was confirmed").error()
+            raise Failure("timeout", "the lock was gone before it was confirmed").error(key)
         if not saved:
-            raise Failure("timeout", "the lock isn't on its disk yet").error()
+            raise Failure("timeout", "the lock isn't on its disk yet").error(key)
         if not isinstance(count, int) or count < self._count:
-            raise Failure("noreplicas", f"{count} of {self._count} confirmed the lock").error()
+            raise Failure("noreplicas", f"{count} of {self._count} confirmed the lock").error(key)
 
     async def aclose(self) -> None:
         """Close the connections of the running event loop."""
         await self._connections.aclose()
+
+    async def _send(self, group: _Group, key: str) -> list[object] | StoreError:
+        renewals = self._unsent.pop(group).renewals
+        wait_ms = max(1, int(1000 * max(group.timeout / 2, group.timeout - _LAG)))  # 0 would mean forever
+        try:
+            return await self._connections.execute(key, *renewals, (*self._wait, wait_ms), timeout=group.timeout)
+        except StoreError as error:
+            return error

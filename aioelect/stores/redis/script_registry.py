@@ -16,10 +16,15 @@ from aioelect.stores.redis.pipeline import Command
 
 
 class Script:
-    """Files from the folder `lua`, joined. They are read on first use."""
+    """Files from the folder `lua`, joined. They are read on first use.
 
-    def __init__(self, *files: str) -> None:
+    Attributes:
+        by_source: always send the whole text, so that a server that doesn't know it costs no second round trip.
+    """
+
+    def __init__(self, *files: str, by_source: bool = False) -> None:
         self._files = files
+        self.by_source = by_source
 
     @cached_property
     def source(self) -> bytes:
@@ -34,7 +39,7 @@ class Script:
 
 
 ACQUIRE = Script("queue", "acquire")
-RENEW = Script("renew")
+RENEW = Script("renew", by_source=True)  # it is short, and races a deadline
 RELEASE = Script("queue", "release")
 HOLDER = Script("holder")
 WRITE_RECORD = Script("write_record")
@@ -45,13 +50,17 @@ class ScriptRegistry:
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._deletes = ["DELEX", "DELIFEQ"]  # of Redis 8.4 and Valkey 9; those that haven't been refused yet
+        self._deletes = ["DELEX", "DELIFEQ"]  # of Redis 8.4 and Valkey 9; those that the server may have
         self._delete_works = False
 
     async def run(self, script: Script, keys: Sequence[str], args: Command, *, timeout: float) -> object:
         """Run a script on the server of its first key, and return the reply."""
-        (reply,) = await self._run_after((), script, keys, args, timeout)
-        return reply
+        deadline, call = clock.now() + timeout, (len(keys), *keys, *args)
+        if not script.by_source:
+            (reply,) = await self._connections.execute(keys[0], ("EVALSHA", script.sha, *call), timeout=timeout)
+            if not failed(reply, "noscript"):
+                return reply
+        return await self._eval(script, keys[0], call, deadline)
 
     async def release(
         self, script: Script, keys: Sequence[str], args: Command, *, value: str | bytes, timeout: float
@@ -65,12 +74,16 @@ class ScriptRegistry:
             return await self.run(script, keys, args, timeout=timeout)
         name = self._deletes[0]
         delete: Command = (name, keys[0], "IFEQ", value) if name == "DELEX" else (name, keys[0], value)
+        deadline, call = clock.now() + timeout, (len(keys), *keys, *args)
+        evalsha = "EVALSHA", script.sha, *call
         try:
-            deleted, reply = await self._run_after((delete,), script, keys, args, timeout)
-        except StoreUnavailable:
-            if not self._delete_works:  # a proxy may hang up on a command that it doesn't know
+            deleted, reply = await self._connections.execute(keys[0], delete, evalsha, timeout=timeout)
+        except StoreUnavailable as error:
+            if error.reason == "connection" and not self._delete_works:  # a proxy may hang up on an unknown command
                 self._deletes = []
             raise
+        if failed(reply, "noscript"):
+            reply = await self._eval(script, keys[0], call, deadline)
         if isinstance(deleted, int):
             self._delete_works = True
         elif failed(deleted, "unknown command", "noperm", "other") and not failed(reply, "wrongtype"):
@@ -78,12 +91,7 @@ class ScriptRegistry:
             self._delete_works = False
         return 1 if deleted == 1 else reply
 
-    async def _run_after(
-        self, first: Sequence[Command], script: Script, keys: Sequence[str], args: Command, timeout: float
-    ) -> list[object]:
-        execute, deadline = self._connections.execute, clock.now() + timeout
-        call = len(keys), *keys, *args
-        replies = await execute(keys[0], *first, ("EVALSHA", script.sha, *call), timeout=timeout)
-        if failed(replies[-1], "noscript"):  # EVAL loads it too, and unlike SCRIPT LOAD it passes proxies
-            replies[-1:] = await execute(keys[0], ("EVAL", script.source, *call), timeout=deadline - clock.now())
-        return replies
+    async def _eval(self, script: Script, key: str, call: Command, deadline: float) -> object:
+        """Send the whole script. That loads it too, and unlike SCRIPT LOAD it passes proxies."""
+        (reply,) = await self._connections.execute(key, ("EVAL", script.source, *call), timeout=deadline - clock.now())
+        return reply

@@ -1,4 +1,8 @@
-"""`RedisStore`, and the store that stands behind a plain client."""
+"""`RedisStore`, and the store that stands behind a plain client.
+
+While a cluster moves a hash slot, it answers TRYAGAIN to scripts with several keys. An acquisition then has to wait.
+The other requests fall back to one key at a time.
+"""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -6,14 +10,18 @@ from weakref import WeakKeyDictionary
 
 from redis.asyncio import Redis, RedisCluster
 
+from aioelect._core.permits import permit_name
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder, Locking
-from aioelect._util import validation
+from aioelect._util import clock, validation
 from aioelect.stores.redis.connections import Connections
-from aioelect.stores.redis.errors import checked
-from aioelect.stores.redis.keys import Layout
-from aioelect.stores.redis.locks import AnyPermit, Locks
+from aioelect.stores.redis.errors import checked, failed, unexpected
+from aioelect.stores.redis.keys import FENCE_MS, Keys, Layout, lock_value, milliseconds, parse_holder
+from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.replicas import Replicas
-from aioelect.stores.redis.script_registry import WRITE_RECORD, ScriptRegistry
+from aioelect.stores.redis.script_registry import ACQUIRE, HOLDER, RELEASE, RENEW, WRITE_RECORD, ScriptRegistry
+from aioelect.stores.redis.subscription import POLL_INTERVAL
+
+_SHORTEST_RESERVATION = 0.1
 
 
 class RedisStore:
@@ -31,7 +39,7 @@ class RedisStore:
             `appendonly yes`. With `appendfsync everysec`, use a ttl of at least 10 s.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: If an argument is invalid.
 
     Examples:
         >>> async with FencedLock(RedisStore(redis, prefix="shop"), "stock"):
@@ -46,8 +54,9 @@ class RedisStore:
         self._connections = Connections(client)
         self._layout = Layout(validation.name("prefix", prefix), self._connections.db)
         self._scripts = ScriptRegistry(self._connections)
-        self._replicas = Replicas(Connections(client), min_replicas, fsync=fsync) if min_replicas or fsync else None
-        self._locks = Locks(self._connections, self._scripts, self._layout, self._replicas)
+        self._replicas = Replicas(client, min_replicas, fsync=fsync) if min_replicas or fsync else None
+        self._highest_token = 0
+        self._round_trip = 0.0
 
     def __repr__(self) -> str:
         return f"<RedisStore prefix={self._layout.prefix!r}>"
@@ -57,58 +66,152 @@ class RedisStore:
         """For other parts of aioelect that talk to the same servers. Not a stable interface."""
         return self._connections
 
-    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        """See `Store`."""
-        return await self._locks.acquire(claim, 0, queue=queue, timeout=timeout)
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float, permits: int = 0) -> Granted | Held:
+        """Take the lock, or with `permits` any permit of a semaphore of that size."""
+        keys, ttl, sent_at = self._keys(claim.name, permits), milliseconds(claim.ttl), clock.now()
+        locks = keys.locks(permits)
+        declared = *locks, keys.queue, keys.waiters, *(f"{lock}:fence" for lock in locks)
+        args = len(locks), ttl, ttl + FENCE_MS, self._highest_token, int(queue), int(claim.metadata is not None)
+        reply = await self._scripts.run(ACQUIRE, declared, self._queue_args(claim, keys) + args, timeout=timeout)
+        self._round_trip = elapsed = clock.now() - sent_at
+        match reply:
+            case [1, int(token), int(permit)]:
+                self._note_token(token)
+                if self._replicas:
+                    await self._replicas.confirm(locks[permit], lock_value(claim), ttl, timeout=timeout - elapsed)
+                return Granted(token, permit)
+            case [0, int(pttl), bytes(description), bytes(counter)]:
+                holder = parse_holder(description, counter, pttl)
+                if (holder.token or 0) > self._highest_token:
+                    self._connections.expect_message(self._layout.channel(keys.lock))
+                self._note_token(holder.token)
+                return Held(pttl / 1000, holder.identity)
+        raise unexpected(reply, keys.lock)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        """See `Store`."""
-        return await self._locks.renew(claim, timeout=timeout)
+        keys, ttl, deadline = self._layout.keys(claim.name), milliseconds(claim.ttl), clock.now() + timeout
+        args = lock_value(claim), ttl, ttl + FENCE_MS
+        reply = await self._scripts.run(RENEW, (keys.lock, keys.fence), args, timeout=timeout)
+        if failed(reply, "tryagain"):
+            reply = await self._scripts.run(RENEW, (keys.lock,), args, timeout=deadline - clock.now())
+            if reply == 1:
+                extend = "PEXPIRE", keys.fence, ttl + FENCE_MS
+                await self._connections.execute(keys.fence, extend, timeout=deadline - clock.now())
+        return not failed(reply, "wrongtype") and checked(reply, keys.lock) == 1
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        """See `Store`."""
-        return await self._locks.release(claim, 0, again=again, keep=keep, timeout=timeout)
+    async def release(
+        self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float, permits: int = 0, permit: int = 0
+    ) -> bool:
+        """Free the lock, or with `permits` whichever permit the claim holds. That is probably `permit`."""
+        keys, deadline = self._keys(claim.name, permits), clock.now() + timeout
+        locks, queue_args, options = (
+            keys.locks(permits),
+            self._queue_args(claim, keys),
+            (int(again), milliseconds(keep)),
+        )
+        declared, args = (*locks, keys.queue, keys.waiters), (*queue_args, len(locks), *options)
+        if keep or permits:
+            reply = await self._scripts.run(RELEASE, declared, args, timeout=timeout)
+        else:
+            reply = await self._scripts.release(RELEASE, declared, args, value=lock_value(claim), timeout=timeout)
+        if failed(reply, "tryagain"):
+            args = *queue_args, 1, *options
+            reply = await self._scripts.run(RELEASE, (locks[permit],), args, timeout=deadline - clock.now())
+        return not failed(reply, "wrongtype") and checked(reply, keys.lock) == 1
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """See `Store`."""
-        return await self._locks.holder(name, timeout=timeout)
+        keys, deadline = self._layout.keys(name), clock.now() + timeout
+        reply = await self._scripts.run(HOLDER, (keys.lock, keys.fence), (), timeout=timeout)
+        if failed(reply, "tryagain"):
+            reply = await self._scripts.run(HOLDER, (keys.lock,), (), timeout=deadline - clock.now())
+            if isinstance(reply, list):
+                get = "GET", keys.fence
+                reply[2:] = await self._connections.execute(keys.fence, get, timeout=deadline - clock.now())
+        match reply:
+            case None:
+                return None
+            case [int(pttl), bytes(description), bytes() | None as counter]:
+                holder = parse_holder(description, counter, pttl)
+                self._note_token(holder.token)
+                return holder
+        raise unexpected(reply, keys.lock)
 
-    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
-        """See `Store`."""
-        return self._locks.watch(name, 0, hint, waiter)
+    def watch(
+        self, name: str, hint: Hint, *, waiter: str | None = None, permits: int = 0
+    ) -> AbstractContextManager[None]:
+        """Watch the lock, or with `permits` the semaphore of that name."""
+        return self._connections.watch(self._layout.channel(self._keys(name, permits).lock), hint, waiter)
 
     async def aclose(self) -> None:
-        """See `Store`."""
         await self._connections.aclose()
         if self._replicas:
             await self._replicas.aclose()
 
     def any_permit(self, permits: int) -> Locking:
-        """See `PermitStore`."""
-        return AnyPermit(self._locks, permits)
+        return _AnyPermit(self, permits)
 
     async def names(self, *, timeout: float) -> Sequence[str]:
-        """See `ListingStore`."""
         keys = await self._connections.scan(self._layout.pattern(), timeout=timeout)
         return sorted(name for key in keys if (name := self._layout.name_of(key)))
 
     async def read_record(self, name: str, *, timeout: float) -> str | None:
-        """See `RecordStore`."""
         key = self._layout.record(name)
-        (reply,) = map(checked, await self._connections.execute(key, ("GET", key), timeout=timeout))
+        (reply,) = await self._connections.execute(key, ("GET", key), timeout=timeout)
+        checked(reply, key)
         # Even a damaged record has to compare equal when it comes back as `expected`.
         return reply.decode(errors="surrogateescape") if isinstance(reply, bytes) else None
 
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
-        """See `RecordStore`."""
         key = self._layout.record(name)
         texts = (text.encode(errors="surrogateescape") for text in (value, expected) if text is not None)
         reply = await self._scripts.run(WRITE_RECORD, (key,), (self._layout.channel(key), *texts), timeout=timeout)
-        return checked(reply) == 1
+        return checked(reply, key) == 1
 
     def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
-        """See `RecordStore`."""
         return self._connections.watch(self._layout.channel(self._layout.record(name)), hint)
+
+    def _keys(self, name: str, permits: int) -> Keys:
+        return self._layout.semaphore(name) if permits else self._layout.keys(name)
+
+    def _queue_args(self, claim: Claim, keys: Keys) -> Command:
+        """Return the first arguments of queue.lua. A reservation must last until we have heard of it and answered."""
+        channel = self._layout.channel(keys.lock)
+        reservation = max(2 * self._round_trip, _SHORTEST_RESERVATION)
+        if not self._connections.is_subscribed(channel):
+            reservation += POLL_INTERVAL
+        # If we die, the name stays idle for this long. With a round trip of over half a ttl, no term could be renewed.
+        longest = max(claim.ttl / 2, 2.0)
+        return lock_value(claim), claim.waiter, milliseconds(min(reservation, longest)), channel
+
+    def _note_token(self, token: int | None) -> None:
+        if token and self._highest_token < token < 2**52:  # a counter close to its limit must not ruin other names
+            self._highest_token = token
+
+
+class _AnyPermit:
+    """The requests of one claim on a semaphore. It remembers which permit was granted."""
+
+    def __init__(self, store: RedisStore, permits: int) -> None:
+        self._store = store
+        self._permits = permits
+        self._permit = 0
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        answer = await self._store.acquire(claim, queue=queue, timeout=timeout, permits=self._permits)
+        if isinstance(answer, Granted):
+            self._permit = answer.permit
+        return answer
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        return await self._store.renew(claim._replace(name=permit_name(claim.name, self._permit)), timeout=timeout)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        return await self._store.release(
+            claim, again=again, keep=keep, timeout=timeout, permits=self._permits, permit=self._permit
+        )
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        return self._store.watch(name, hint, waiter=waiter, permits=self._permits)
 
 
 _stores: WeakKeyDictionary[object, dict[str, RedisStore]] = WeakKeyDictionary()

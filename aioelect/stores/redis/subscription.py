@@ -5,6 +5,7 @@ Anything else means: look now.
 """
 
 import asyncio
+import random
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -23,8 +24,10 @@ POLL_INTERVAL = 0.25
 _OBSERVER_DELAY = 0.6  # those that wait for no lock poll less often
 _LINGER = 1.0  # an unused channel stays subscribed for this long, since a busy name is soon watched again
 _LONGEST_PAUSE = 30.0
+_STABLE_AFTER = 10.0  # only a connection that has lasted this long resets the backoff
+_CONFIRM_TIMEOUT = 10.0
 _SILENCE = 1.0
-_PROBE_AFTER = 60.0  # of silence: a frozen server still answers TCP keepalives
+_PROBE_AFTER = 60.0
 _MESSAGE = re.compile(r"([0-9]{1,9})(?: (\w+))?")
 
 _Watcher = tuple[str | None, Hint]
@@ -40,14 +43,13 @@ class Subscription:
         self._subscribed: set[str] = set()
         self._live: dict[str, str] = {}  # the channels that the server has confirmed, with their last message
         self._changed = Alarm()
-        self._suspect = False
         self._failures = 0
         self._task: asyncio.Task[None] | None = None
         self._poller: asyncio.TimerHandle | None = None
 
     @contextmanager
     def watch(self, channel: str, hint: Hint, waiter: str | None) -> Iterator[None]:
-        """See `Store`."""
+        """Call `hint` for the messages of a channel, by the rules of `Store.watch`."""
         watchers = self._watchers.setdefault(channel, [])
         watchers.append((waiter, hint))
         if channel in self._live:
@@ -80,10 +82,10 @@ class Subscription:
             self._changed.wake_within(0)
             self._start_polling()
 
-    def reconnect(self) -> None:
-        """Replace the connection. By itself, it takes a minute to notice that it hangs."""
-        self._suspect = True
-        self._changed.wake_within(0)
+    def probe(self) -> None:
+        """Check that the server still answers. The connection is replaced only if it doesn't."""
+        if channel := next(iter(self._watchers), None):
+            self.expect_message(channel)
 
     async def aclose(self) -> None:
         """Close the connection. Watchers that remain go on by polling."""
@@ -99,14 +101,13 @@ class Subscription:
                 self._failures += 1
                 failure = failure_of(errors.exceptions[0])
                 if self._failures == 1 and failure.reason in ("noperm", "unknown command"):
-                    logger.warning("Waiters have to poll, since Pub/Sub is refused: %s", failure.error())
-            await asyncio.sleep(min(0.1 * 2 ** min(self._failures, 10), _LONGEST_PAUSE))
+                    logger.warning("Waiters have to poll, since Redis rejects Pub/Sub: %s", failure.error())
+            await asyncio.sleep(random.uniform(0.5, 1) * min(0.1 * 2 ** min(self._failures, 10), _LONGEST_PAUSE))
 
     async def _listen(self, connection: AbstractConnection) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 await connection.connect()  # type: ignore[no-untyped-call]
-            self._suspect = False
             async with asyncio.TaskGroup() as group:
                 reader = group.create_task(self._read(connection))
                 await self._subscribe(connection)
@@ -119,27 +120,29 @@ class Subscription:
     async def _subscribe(self, connection: AbstractConnection) -> None:
         """Keep the server's list of channels up to date, for as long as the connection seems to work."""
         self._subscribed = set()
-        confirm_by = 0.0
-        while not self._suspect and connection.is_connected:
+        connected_at = confirmed_at = clock.now()
+        while connection.is_connected:
             if self._subscribed <= self._live.keys():
-                confirm_by = clock.now() + CONNECT_TIMEOUT
-            elif clock.now() >= confirm_by:
+                confirmed_at = clock.now()
+            confirm_by = max(confirmed_at, self._heard_at) + _CONFIRM_TIMEOUT
+            if clock.now() >= confirm_by:
                 return
-            if self._watchers and clock.now() - self._heard_at > _PROBE_AFTER:
-                self.expect_message(min(self._watchers))
+            if self._heard_at > connected_at and clock.now() >= connected_at + _STABLE_AFTER:
+                self._failures = 0
+            if clock.now() - self._heard_at > _PROBE_AFTER:  # a frozen server still answers TCP keepalives
+                self.probe()
             wanted = set(self._watchers)
             subscribed, self._subscribed = self._subscribed, wanted
             self._live = {channel: last for channel, last in self._live.items() if channel in wanted}
             for command, channels in ("SUBSCRIBE", wanted - subscribed), ("UNSUBSCRIBE", subscribed - wanted):
                 if channels:
                     await connection.send_command(command, *map(str.encode, channels))
-            await self._changed.sleep(CONNECT_TIMEOUT)
+            await self._changed.sleep(confirm_by - clock.now())
 
     async def _read(self, connection: AbstractConnection) -> None:
         while True:
             match await connection.read_response():
                 case [b"subscribe", bytes(channel), _]:
-                    self._failures = 0
                     self._receive(channel.decode(), "0")
                 case [b"unsubscribe", bytes(channel), _]:
                     self._live.pop(channel.decode(), None)

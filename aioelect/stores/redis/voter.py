@@ -13,20 +13,20 @@ from aioelect._core.store import Claim, Hint, Holder
 from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreUnavailable
-from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.errors import checked, unexpected
-from aioelect.stores.redis.keys import Layout, lock_value
-from aioelect.stores.redis.locks import Locks, milliseconds
+from aioelect.stores.redis.keys import Layout, lock_value, milliseconds
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.script_registry import Script, ScriptRegistry
+from aioelect.stores.redis.store import RedisStore
 
 T = TypeVar("T")
 
-_VOTE = Script("quorum_vote")
+# Nobody waits for a slow server, so after NOSCRIPT the release could overtake the second attempt.
+_VOTE = Script("quorum_vote", by_source=True)
 _CONFIRM = Script("quorum_confirm")
 _RELEASE = Script("quorum_release")
 
-_BALLOT_MS = 60_000  # the highest token outlives its lock by this much; after that, the clocks keep tokens rising
+_BALLOT_MS = 60_000  # the highest token is kept for this long after its lock has ended and the clock has passed it
 _PAUSE_MS = 300  # the head start of other processes after a release; enough even for one that polls
 _WARN_EVERY = 60.0
 
@@ -52,23 +52,34 @@ class Voter:
         options = client.connection_pool.connection_kwargs
         self.address: str = options.get("path") or f"{options.get('host')}:{options.get('port', 6379)}"
         self.run_id: bytes | None = None
-        self._connections = Connections(client)
+        self._store = RedisStore(client, prefix=prefix)
+        self._connections = self._store.connections
         self._scripts = ScriptRegistry(self._connections)
         self._layout = Layout(prefix, self._connections.db)
-        self._locks = Locks(self._connections, self._scripts, self._layout, None)
         self._register = f"{prefix}:quorum"
         self._longest_ttl = milliseconds(longest_ttl)
         self._id = secrets.token_hex(8)
         self._quiet_until = 0.0
+        self._skipped: set[str] = set()  # the owner values of claims that this server was not asked about
 
-    async def vote(self, claim: Claim, round_: int, highest_token: int, *, waiting: bool, timeout: float) -> Yes | No:
-        """Take the lock here if it is free."""
+    @property
+    def backlog(self) -> int:
+        """The number of requests of the running event loop that this server has yet to answer."""
+        return self._connections.backlog()
+
+    async def vote(
+        self, claim: Claim, round_: int, highest_token: int, *, waiting: bool, max_backlog: int, timeout: float
+    ) -> Yes | No:
+        """Take the lock here if it is free. A server with over `max_backlog` requests hears nothing of this claim."""
+        if (backlog := self.backlog) > max_backlog:
+            self._skipped.add(claim.owner)
+            raise _behind()
+        self._skipped.discard(claim.owner)
+        if not backlog:  # it can afford needless requests again, and claims that are never released must not pile up
+            self._skipped.clear()
         keys = *self._keys(claim), self._register
         args = *_hold_args(claim, round_), highest_token, self._longest_ttl, self._process(), int(waiting)
-        # Not EVALSHA: nobody waits for a slow server, so the release could overtake the second try after NOSCRIPT.
-        command = "EVAL", _VOTE.source, len(keys), *keys, *args
-        (reply,) = await self._connections.execute(keys[0], command, timeout=timeout)
-        match reply:
+        match reply := await self._scripts.run(_VOTE, keys, args, timeout=timeout):
             case [b"yes", int(token), bytes(run_id)]:
                 self.run_id = run_id
                 return Yes(token)
@@ -77,7 +88,7 @@ class Voter:
             case [b"abstain", int(left)]:
                 message = f"it is new, restarted or emptied, so it votes in {left / 1000:.1f} s"
                 raise StoreUnavailable(message, reason="abstains")
-        raise unexpected(reply)
+        raise unexpected(reply, keys[0])
 
     async def confirm(self, claim: Claim, round_: int, token: int, *, timeout: float) -> bool:
         """Record the token of the majority. Return False if the lock isn't ours here."""
@@ -95,20 +106,21 @@ class Voter:
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         """Return who has a confirmed lock here."""
-        holder = await self._locks.holder(name, timeout=timeout)
+        holder = await self._store.holder(name, timeout=timeout)
         return holder if holder and holder.token else None
 
     def watch(self, name: str, hint: Hint, waiter: str | None) -> AbstractContextManager[None]:
-        """See `Store`."""
-        return self._locks.watch(name, 0, hint, waiter)
+        """Watch the lock on this server."""
+        return self._store.watch(name, hint, waiter=waiter)
 
     async def commission(self, *, timeout: float) -> None:
         """Record that this server has never forgotten a lock."""
         (info,) = await self._connections.execute(self._register, ("INFO", "server"), timeout=timeout)
         if not (isinstance(info, bytes) and (run_id := re.search(rb"run_id:(\w+)", info))):
-            raise unexpected(info)
+            raise unexpected(info, self._register)
         command = "HSET", self._register, "run", run_id[1], "since", 0, "longest", self._longest_ttl
-        checked(*await self._connections.execute(self._register, command, timeout=timeout))
+        (reply,) = await self._connections.execute(self._register, command, timeout=timeout)
+        checked(reply, self._register)
 
     async def answer(self, request: Awaitable[T]) -> T | StoreError:
         """Return an error instead of raising it. Log it too, or nobody would notice until the next server fails."""
@@ -117,7 +129,7 @@ class Voter:
         except StoreError as error:
             if clock.now() >= self._quiet_until:
                 self._quiet_until = clock.now() + _WARN_EVERY
-                logger.warning("The quorum has to do without %s: %s", self.address, error)
+                logger.warning("Quorum node %s is unavailable: %s", self.address, error)
             return error
 
     async def aclose(self) -> None:
@@ -125,9 +137,12 @@ class Voter:
         await self._connections.aclose()
 
     async def _run(self, script: Script, claim: Claim, args: Command, timeout: float) -> bool:
-        reply = await self._scripts.run(script, self._keys(claim), args, timeout=timeout)
+        keys = self._keys(claim)
+        if claim.owner in self._skipped:
+            raise _behind()
+        reply = await self._scripts.run(script, keys, args, timeout=timeout)
         if reply not in (0, 1):
-            raise unexpected(reply)
+            raise unexpected(reply, keys[0])
         return reply == 1
 
     def _keys(self, claim: Claim) -> tuple[str, ...]:
@@ -139,6 +154,10 @@ class Voter:
 
     def _process(self) -> str:
         return f"{self._id}:{os.getpid()}"
+
+
+def _behind() -> StoreUnavailable:
+    return StoreUnavailable("it has fallen far behind the other servers", reason="backlog")
 
 
 def _hold_args(claim: Claim, round_: int) -> Command:

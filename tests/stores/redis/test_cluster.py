@@ -97,3 +97,9 @@ async def test_nodes_are_remembered_while_closed(cluster: Cluster, name: str) ->
     await store.aclose()
     seed.kill()
     await cycle(store, name)
+
+
+async def test_slow_node_supplies_the_map(shared_cluster: Cluster, name: str) -> None:
+    async with Proxy(shared_cluster.masters[0]) as proxy:
+        proxy.reply(times=None).delay(1)
+        await cycle(RedisStore(RedisCluster("127.0.0.1", proxy.port)), name)

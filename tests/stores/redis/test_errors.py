@@ -1,6 +1,7 @@
-"""Refusals are told apart, and show no secrets."""
+"""Errors are told apart, and show no secrets."""
 
 import asyncio
+import re
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,6 +21,7 @@ from aioelect import (
     StoreUnavailable,
 )
 from aioelect.stores import RedisStore
+from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, subscribed, take
 from support.servers import Server, free_port
 from support.wait import eventually
@@ -145,6 +147,34 @@ async def test_wrong_settings(
     assert raised.value.reason == reason
 
 
+@pytest.mark.parametrize("error", [b"WRONGPASS token expired", b"NOAUTH log in first", b"ERR access token revoked"])
+@pytest.mark.parametrize("command", ["AUTH", "EVALSHA"])
+async def test_authentication_error_in_any_wording_is_not_retried(
+    server: Server, proxy: Proxy, error: bytes, command: str
+) -> None:
+    proxy.rewrite = lambda data: b"-%s\r\n" % error if data.startswith(b"-") else data
+    server.call("SCRIPT", "FLUSH")  # so that there is an error reply to rewrite
+    client = proxy.client(password="token" if command == "AUTH" else None)
+    with pytest.raises(StoreRejected, match=error.decode().partition(" ")[2]):
+        await FencedLock(client, "a", wait=TIMEOUT).acquire()
+    assert len(proxy.names(command)) <= 2  # the attempt, and its undoing
+
+
+async def test_error_names_the_key(server: Server, redis: Redis, name: str) -> None:
+    store = RedisStore(redis)
+    for suffix in "", "#0", ":record":
+        server.call("LPUSH", key(name, suffix), "theirs")
+    for request in (
+        lambda: ask(store, new_claim(name)),
+        lambda: ask(store.any_permit(1), new_claim(name)),
+        lambda: store.holder(name, timeout=TIMEOUT),
+        lambda: store.read_record(name, timeout=TIMEOUT),
+        lambda: store.write_record(name, "text", expected=None, timeout=TIMEOUT),
+    ):
+        with pytest.raises(StoreRejected, match=re.escape(key(name))):
+            await request()  # type: ignore[no-untyped-call]
+
+
 async def test_refused_connection_names_the_address() -> None:
     port = free_port()
     with pytest.raises(StoreUnavailable, match=str(port)):
@@ -163,7 +193,7 @@ async def test_secrets_are_not_shown(each_version: str | None, make_server: Call
 
     for client in server.client(), server.client(password=claim.owner), server.client(credential_provider=Failing()):
         with pytest.raises(StoreError) as raised:
-            await RedisStore(client).renew(claim, timeout=TIMEOUT)
+            await ask(RedisStore(client), claim)
         assert claim.owner[:8] not in "".join(traceback.format_exception(raised.value))
         assert raised.value.__context__ is None
 

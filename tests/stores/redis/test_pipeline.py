@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 
 import pytest
 from redis.asyncio import Redis
@@ -14,7 +15,7 @@ from aioelect import (
 )
 from aioelect.stores import Granted, RedisStore
 from support.proxy import Proxy
-from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, take
 from support.servers import Server
 from support.wait import eventually
 
@@ -31,7 +32,6 @@ async def test_timeout_fails_only_its_caller(proxy: Proxy) -> None:
     await cycle(store, "b")
     replies.release()
     assert await patient is None
-    await eventually(lambda: proxy.connections == [1])
 
 
 async def test_cancellations_mix_up_no_replies(server: Server, redis: Redis) -> None:
@@ -57,18 +57,80 @@ async def test_blocked_loop_is_no_timeout(server: Server, redis: Redis) -> None:
     assert isinstance(await asking, Granted)
 
 
-async def test_slow_handshake_goes_on(proxy: Proxy) -> None:
+async def test_loop_that_blocks_before_the_write_is_no_timeout(redis: Redis) -> None:
+    store = RedisStore(redis)
+    await cycle(store, "warm")
+    asyncio.get_running_loop().call_soon(time.sleep, 1.1)
+    assert isinstance(await ask(store, new_claim("a"), timeout=1), Granted)
+
+
+async def test_slow_connection_is_kept_after_a_timeout(proxy: Proxy) -> None:
     store = RedisStore(proxy.client(db=1))
-    first = proxy.reply("SELECT").hold()
-    proxy.reply("SELECT", times=None, nth=2).hold()
-    for attempt in range(4):
+    await cycle(store, "warm")
+    late = proxy.reply(connection=0).hold()
+    handshake = proxy.reply("SELECT", times=None).hold()
+    with pytest.raises(StoreUnavailable):
+        await store.read_record("a", timeout=0.05)
+    reading = asyncio.create_task(store.read_record("a", timeout=TIMEOUT))
+    await handshake.reached()
+    late.release()
+    assert await reading is None
+    assert {command.connection for command in proxy.commands if command.name == "GET"} == {0}
+
+
+async def test_silent_connection_gets_no_new_requests_but_its_reply_counts(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client())
+    claim = await take(store, "a")
+    late = proxy.reply(connection=0).hold()
+    first = asyncio.create_task(store.renew(claim, timeout=4))
+    await late.reached()
+    await asyncio.sleep(1.1)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    late.release()
+    assert await first
+
+
+@pytest.mark.parametrize("command", ["SELECT", "GET"])
+async def test_connections_do_not_pile_up_on_a_server_that_hangs(proxy: Proxy, command: str) -> None:
+    store = RedisStore(proxy.client(db=1))
+    oldest = proxy.reply(command, connection=0).hold()
+    proxy.reply(lambda one: one.name == command and one.connection > 0, times=None).drop()
+    while proxy.accepted < 10:
         with pytest.raises(StoreUnavailable):
-            await ask(store, new_claim("a"), timeout=0.02)
-        await eventually(lambda: len(proxy.names("SELECT")) > attempt)  # noqa: B023
-    await eventually(lambda: len(proxy.connections) == 2)
-    first.release()
-    async with FencedLock(store, "a", ttl=5, wait=TIMEOUT):  # so the requests that timed out were never sent
-        pass
+            await store.read_record("a", timeout=0.02)
+    await eventually(lambda: len(proxy.connections) <= 4)
+    assert 0 in proxy.connections
+    oldest.release()
+
+    async def is_answered() -> bool:
+        with suppress(StoreUnavailable):
+            return await store.read_record("a", timeout=0.5) is None
+        return False
+
+    await eventually(is_answered, TIMEOUT)
+
+
+async def test_request_that_timed_out_before_the_handshake_is_never_sent(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client(db=1))
+    handshake = proxy.reply("SELECT", times=None).hold()
+    with pytest.raises(StoreUnavailable):
+        await ask(store, new_claim("a"), timeout=0.02)
+    handshake.release()
+    await cycle(store, "a")
+
+
+@pytest.mark.full
+async def test_spare_connection_is_closed(proxy: Proxy) -> None:
+    store = RedisStore(proxy.client())
+    proxy.reply(connection=0).drop()
+    with pytest.raises(StoreUnavailable):
+        await store.read_record("a", timeout=0.5)
+
+    async def only_the_new_one_is_open() -> bool:
+        await store.read_record("a", timeout=TIMEOUT)
+        return proxy.connections == [1]
+
+    await eventually(only_the_new_one_is_open, 30)
 
 
 async def test_broken_connection_fails_at_once(proxy: Proxy) -> None:

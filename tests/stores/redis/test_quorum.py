@@ -4,7 +4,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from redis.asyncio import Redis, RedisCluster, Sentinel
 
 from aioelect import ConfigurationError, Elector, FencedLock, Lease, LeaseLost, StoreRejected, StoreUnavailable
 from aioelect.stores import Claim, Granted, Held, QuorumStore
+from support.faketime import WrongClock
 from support.proxy import Proxy
 from support.servers import Server
 from support.wait import eventually
@@ -119,7 +120,7 @@ async def test_failed_minority(
             servers[0].call("SET", KEY, "somebody's data")
     async with lease(store) as term:
         await term.renew()
-    await eventually(lambda: f"without 127.0.0.1:{proxies[0].port}" in caplog.text)
+    await eventually(lambda: f"127.0.0.1:{proxies[0].port} is unavailable" in caplog.text)
 
 
 async def test_hung_server_delays_nobody(store: QuorumStore, servers: list[Server]) -> None:
@@ -244,6 +245,64 @@ async def test_tokens_rise_across_majorities(
     servers[0].kill()
     async with lease(new_store()) as second:
         assert second.token > first.token > 2**52
+
+
+@pytest.mark.full
+async def test_tokens_rise_after_a_clock_was_ahead(make_server: Callable[..., Server], new_store: NewStore) -> None:
+    with closing(WrongClock()) as wrong, closing(WrongClock()) as right:
+        wrong.step(600)
+        servers = [make_server(version="redis-8.8", environment=clock.environment) for clock in (wrong, right, right)]
+        store = new_store(servers)
+        await store.commission()
+        servers[2].pause()  # so the wrong clock is part of the majority
+        async with lease(store) as first:
+            await first.renew()
+        servers[2].resume()
+        await store.aclose()
+        servers[0].kill()
+        right.step(TTL + 64)
+        await eventually(lambda: int(servers[1].call("TIME")[0]) > time.time() + TTL)
+        async with lease(new_store(servers)) as second:
+            assert second.token > first.token
+
+
+async def test_outvoted_server_keeps_the_token_until_its_clock_has_passed_it(
+    store: QuorumStore, servers: list[Server]
+) -> None:
+    servers[0].call("HSET", f"{KEY}:ballot", "highest", int((time.time() + 6000) * 1e6))
+    servers[2].call("SET", KEY, "a rival", "EX", TTL)
+    async with lease(store) as term:
+        await eventually(lambda: servers[2].call("HGET", f"{KEY}:ballot", "highest") == b"%d" % term.token)
+    assert all(server.call("TTL", f"{KEY}:ballot") > 6000 for server in servers)
+
+
+async def test_vote_may_use_the_whole_timeout(store: QuorumStore, proxies: list[Proxy]) -> None:
+    for proxy in proxies:
+        proxy.reply("EVAL").hold()
+    began = time.monotonic()
+    with pytest.raises(StoreUnavailable) as raised:
+        await store.acquire(new_claim(), queue=False, timeout=0.4)
+    assert time.monotonic() - began > 0.3  # or the core would never learn that it has to allow more
+    assert raised.value.reason == "timeout"
+    for proxy in proxies:
+        proxy.clear()
+
+
+async def test_burst_leaves_a_bounded_backlog_at_a_slow_server(new_store: NewStore, servers: list[Server]) -> None:
+    store = new_store()
+    await store.commission()
+
+    async def cycle(name: str) -> None:
+        claim = new_claim()._replace(name=name)
+        assert isinstance(await store.acquire(claim, queue=False, timeout=600), Granted)
+        assert await store.release(claim, timeout=600)
+
+    servers[0].pause()
+    for wave in range(12):
+        await asyncio.gather(*(cycle(f"{wave}-{number}") for number in range(50)))
+    servers[0].resume()
+    await store.aclose()
+    assert servers[0].call("DBSIZE") < 300 < servers[1].call("DBSIZE")
 
 
 @pytest.mark.parametrize("fault", ["new", "flushed", "restarted", "clock set back"])

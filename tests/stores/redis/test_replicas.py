@@ -58,3 +58,15 @@ async def test_fsync_is_refused(server: Server, redis: Redis, name: str, advice:
     with pytest.raises(StoreRejected, match=advice):
         await FencedLock(RedisStore(redis, fsync=True), name).acquire()
     assert not server.call("EXISTS", key(name))
+
+
+async def test_locks_that_are_granted_together_share_a_confirmation(own_server: Server, replica: Server) -> None:
+    store = RedisStore(own_server.client(), min_replicas=1)
+    await take(store, "warm")
+    own_server.pause()
+    burst = asyncio.gather(*(take(store, str(number)) for number in range(200)))
+    await asyncio.sleep(0.1)
+    own_server.resume()
+    await burst
+    assert replica.call("EXISTS", *(key(str(number)) for number in range(200))) == 200
+    assert int(own_server.info("commandstats")["cmdstat_wait"].split(",")[0].removeprefix("calls=")) < 100

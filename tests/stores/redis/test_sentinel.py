@@ -2,18 +2,21 @@
 
 import asyncio
 import gc
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 from redis.asyncio import Sentinel
 
 from aioelect import (
     FencedLock,
+    StoreRejected,
     StoreUnavailable,
 )
 from aioelect.stores import RedisStore
-from support.redis_locks import LONG, TIMEOUT, key, subscribed, take
-from support.servers import ServerFailed, free_port
+from support.proxy import Proxy
+from support.redis_locks import LONG, TIMEOUT, cycle, key, subscribed, take
+from support.servers import Server, ServerFailed, free_port
 from support.topologies import SentinelGroup
 from support.wait import eventually
 
@@ -75,3 +78,33 @@ async def test_no_sentinel() -> None:
     with pytest.raises(StoreUnavailable, match="no sentinel") as raised:
         await take(RedisStore(client), "a")
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("fault", [Server.kill, Server.pause])
+async def test_last_known_master_outlasts_idle_connections(
+    sentinel: SentinelGroup, name: str, fault: Callable[[Server], None]
+) -> None:
+    store = RedisStore(sentinel.client())
+    claim = await take(store, name)
+    await store.aclose()  # as after 20 idle seconds
+    for one in sentinel.sentinels:
+        fault(one)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    await cycle(store, "another")
+
+
+async def test_slow_sentinels_find_the_master(shared_sentinel: SentinelGroup, name: str) -> None:
+    async with AsyncExitStack() as stack:
+        proxies = [await stack.enter_async_context(Proxy(one)) for one in shared_sentinel.sentinels]
+        for proxy in proxies:
+            proxy.reply(times=None).delay(1)
+        store = RedisStore(Sentinel([("127.0.0.1", proxy.port) for proxy in proxies]).master_for("main"))
+        stack.push_async_callback(store.aclose)
+        await cycle(store, name)
+
+
+async def test_wrong_sentinel_password_is_rejected(make_server: Callable[..., Server]) -> None:
+    addresses = [("127.0.0.1", make_server(mode="sentinel", requirepass="right").port), ("127.0.0.1", free_port())]
+    client = Sentinel(addresses, sentinel_kwargs={"password": "hunter2"}).master_for("main")
+    with pytest.raises(StoreRejected, match="password"):
+        await take(RedisStore(client), "a")

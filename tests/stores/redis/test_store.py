@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+import time
 
 import pytest
 from redis.asyncio import Redis
@@ -12,6 +13,7 @@ from aioelect import (
     NotAcquired,
     Semaphore,
     StoreRejected,
+    StoreUnavailable,
 )
 from aioelect.stores import Granted, Held, RedisStore
 from support.proxy import Proxy
@@ -145,3 +147,36 @@ async def test_damaged_record_can_be_replaced(server: Server, redis: Redis, name
     server.call("SET", key(name, ":record"), b"\xff")
     damaged = await store.read_record(name, timeout=TIMEOUT)
     assert await store.write_record(name, "new", expected=damaged, timeout=TIMEOUT)
+
+
+async def test_counter_lasts_until_the_clock_has_passed_it(server: Server, redis: Redis, name: str) -> None:
+    server.call("SET", key(name, ":fence"), int((time.time() + 6000) * 1e6))
+    await cycle(RedisStore(redis), name)
+    assert server.call("TTL", key(name, ":fence")) > 6000
+
+
+async def test_renewal_takes_one_round_trip_on_a_server_without_scripts(server: Server, proxy: Proxy) -> None:
+    store = RedisStore(proxy.client())
+    claim = await take(store, "a")
+    server.call("SCRIPT", "FLUSH")
+    proxy.commands.clear()
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert len(proxy.commands) == 1
+
+
+async def test_timeout_does_not_give_up_the_delete_command(proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    claim = await take(store, name)
+    proxy.reply("DELEX").hold()
+    with pytest.raises(StoreUnavailable):
+        await store.release(claim, timeout=0.05)
+    await store.release(claim, timeout=TIMEOUT)
+    await eventually(lambda: len(proxy.names("DELEX")) == 2)
+
+
+async def test_reservation_outlasts_a_slow_round_trip(server: Server, proxy: Proxy, name: str) -> None:
+    store, claim = RedisStore(proxy.client()), new_claim(name)
+    proxy.reply().delay(1.1)
+    await take(store, name)
+    await ask(store, claim, queue=True)
+    assert int(server.call("HGET", key(name, ":waiters"), claim.waiter).split()[0]) >= 2200

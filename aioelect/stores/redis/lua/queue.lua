@@ -1,19 +1,18 @@
 -- The queue of waiting processes. This file goes in front of acquire.lua and release.lua.
 --
+-- KEYS are the `count` locks, the queue and the waiters. A semaphore has one lock for each permit. Every key that a
+-- script touches must be in KEYS: some servers enforce that, and proxies route by it.
+--
 -- lock     "<owner> <identity>" while it is held; only the id of a waiter while it is reserved
 -- queue    sorted set: the ids of the waiters, by the time of their arrival
 -- waiters  hash: id -> "<ms that its reservation must last> <time from which it counts as dead>"
-local lock, _, queue, waiters = unpack(KEYS)
-local value, waiter, reservation, channel, permits = unpack(ARGV)
-
--- The permits of a semaphore are not in KEYS. That is safe in a cluster: they are in the same slot, and since `lock`
--- itself never exists, the script is refused while that slot is being moved.
-local locks = {lock}
-for number = 1, tonumber(permits) do locks[number] = lock .. (number - 1) end
+local value, waiter, reservation, channel = unpack(ARGV, 1, 4)
+local count = tonumber(ARGV[5])
+local locks, queue, waiters = {unpack(KEYS, 1, count)}, KEYS[count + 1], KEYS[count + 2]
 
 local function microseconds()
   local time = redis.call('TIME')
-  return time[1] * 1000000 + time[2]
+  return tonumber(time[1]) * 1000000 + tonumber(time[2])
 end
 
 -- A user without the right to publish still gets locks. Waiters poll then.

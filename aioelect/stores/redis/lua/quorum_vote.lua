@@ -8,7 +8,8 @@ local lock, fence, ballot, pause, register = unpack(KEYS)
 local value, round, ttl, ballot_ttl, highest_seen, longest_ttl, process, waiting = unpack(ARGV)
 
 local time = redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local microseconds = tonumber(time[1]) * 1000000 + tonumber(time[2])
+local now = math.floor(microseconds / 1000)
 
 -- Return the ms until all locks that this server may have forgotten have expired, and its run id.
 local function abstention()
@@ -16,7 +17,7 @@ local function abstention()
   local run, uptime = string.match(info, 'run_id:(%w+)'), string.match(info, 'uptime_in_seconds:(%-?%d+)')
   local known_run, since, longest = unpack(redis.call('HMGET', register, 'run', 'since', 'longest'))
   since = tonumber(since or now) -- without a register, it has lost all data, and nobody knows when
-  if run ~= known_run then since = math.max(since, now - (uptime - 1) * 1000) end -- the uptime may be rounded up
+  if run ~= known_run then since = math.max(since, now - (tonumber(uptime) - 1) * 1000) end -- the uptime may be rounded up
   since = math.min(since, now) -- the clock may have been set back
   longest = math.max(tonumber(longest or 0), tonumber(longest_ttl))
   redis.call('HSET', register, 'run', run, 'since', string.format('%.0f', since), 'longest', longest)
@@ -35,14 +36,14 @@ if left > 0 then return {'abstain', left} end
 if waiting == '1' and redis.call('GET', pause) == process then return {'no', redis.call('PTTL', pause), '', 1} end
 
 local highest, last_round = unpack(redis.call('HMGET', ballot, 'highest', 'round'))
-local token = math.max(time[1] * 1000000 + time[2], tonumber(highest or 0), tonumber(highest_seen)) + 1
+local token = math.max(microseconds, tonumber(highest or 0), tonumber(highest_seen)) + 1
 if token >= 2^53 then return redis.error_reply('OVERFLOW ' .. ballot) end
 if found then
-  round = math.max(round, last_round or 0)
+  round = math.max(tonumber(round), tonumber(last_round or 0))
 else
   redis.call('DEL', fence, pause)
 end
 redis.call('HSET', ballot, 'round', round)
-redis.call('PEXPIRE', ballot, ballot_ttl)
+if redis.call('PTTL', ballot) < tonumber(ballot_ttl) then redis.call('PEXPIRE', ballot, ballot_ttl) end
 redis.call('SET', lock, value, 'PX', ttl)
 return {'yes', token, run}

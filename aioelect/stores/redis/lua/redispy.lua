@@ -11,14 +11,16 @@ local ours = found == value and (chosen == '0' or redis.call('HGET', fence, 'own
 if request == 'acquire' then
   if found and not ours then return {redis.call('PTTL', lock), string.sub(found, 1, #mark) == mark and 1 or 0} end
   local time, last = redis.call('TIME'), redis.call('HGET', fence, 'token')
-  local token = math.max(time[1] * 1000000 + time[2], tonumber(last or 0), tonumber(highest_seen)) + 1
+  local now = tonumber(time[1]) * 1000000 + tonumber(time[2])
+  local token = math.max(now, tonumber(last or 0), tonumber(highest_seen)) + 1
   if token >= 2^53 then return redis.error_reply('OVERFLOW ' .. fence) end
   redis.call('HSET', fence, 'token', string.format('%.0f', token), 'owner', owner)
-  redis.call('PEXPIRE', fence, fence_ttl)
+  -- The counter must last until the clock has passed it.
+  redis.call('PEXPIRE', fence, string.format('%.0f', tonumber(fence_ttl) + (token - now) / 1000))
   redis.call('SET', lock, value, 'PX', ttl)
   return token
 elseif request == 'renew' and ours then
-  if fence then redis.call('PEXPIRE', fence, fence_ttl) end
+  if fence and redis.call('PTTL', fence) < tonumber(fence_ttl) then redis.call('PEXPIRE', fence, fence_ttl) end
   if redis.call('PTTL', lock) < tonumber(ttl) then redis.call('PEXPIRE', lock, ttl) end -- extend() may have given more
 elseif request == 'release' then
   if ours then redis.call('DEL', lock) end

@@ -1,0 +1,94 @@
+"""Asking sentinels or cluster nodes where the masters are."""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import TypeVar
+
+from redis.exceptions import AuthenticationError
+
+from aioelect._util import clock
+from aioelect._util.tasks import spawn
+from aioelect.stores.redis.errors import Failure, failure_of
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+_TIMEOUT = 15.0  # enough for a slow server's handshake and reply
+_HEAD_START = 0.25  # of the first server; it doubles for each further one
+
+
+class Lookup:
+    """A search for servers that all requests share. It goes on when they time out, so that their retries can use it.
+
+    Attributes:
+        failure: why the last search failed, if it did.
+        started_at: when the last search began.
+    """
+
+    def __init__(self, search: Callable[[], Awaitable[None]], *, fresh_for: float) -> None:
+        self.failure: Failure | None = None
+        self.started_at = -math.inf
+        self._search = search
+        self._fresh_for = fresh_for
+        self._due_at = -math.inf
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Start a search, unless one is under way or has just ended."""
+        if (self._task is None or self._task.done() or self._task.cancelling()) and clock.now() >= self._due_at:
+            self.started_at = clock.now()
+            self._task = spawn(self._run())
+
+    async def wait(self, timeout: float | None) -> None:
+        """Wait for the search that is under way."""
+        if self._task and not self._task.done():
+            await asyncio.wait({self._task}, timeout=timeout)
+
+    async def aclose(self) -> None:
+        """Stop searching for good."""
+        self._due_at = self._fresh_for = math.inf
+        if self._task:
+            self._task.cancel()
+        await self.wait(None)
+
+    async def _run(self) -> None:
+        try:
+            async with asyncio.timeout(_TIMEOUT):
+                await self._search()
+        except Exception as error:  # noqa: BLE001 - raised by the requests that find no server
+            self.failure = failure_of(error)
+        else:
+            self.failure = None
+        self._due_at = clock.now() + self._fresh_for
+
+
+async def first_answer(servers: Sequence[S], ask: Callable[[S], Coroutine[object, None, T]]) -> tuple[S, T]:
+    """Return the first server that answers, and its answer. If all fail, raise one of their errors.
+
+    The next server is asked when one fails or is late, and the late one may still win, as in Happy Eyeballs (RFC 8305).
+    So a server that hangs costs little time, and one that is slow needs no short timeout.
+    """
+    remaining, head_start = list(servers), _HEAD_START
+    asking: dict[asyncio.Task[T], S] = {}
+    errors: list[BaseException] = []
+    try:
+        while remaining or asking:
+            if remaining:
+                asking[spawn(ask(remaining[0]))] = remaining[0]
+                del remaining[0]
+            timeout = head_start if remaining else None
+            if not (await asyncio.wait(asking, timeout=timeout, return_when=asyncio.FIRST_COMPLETED))[0]:
+                head_start *= 2
+            for task in [task for task in asking if task.done()]:
+                server = asking.pop(task)
+                if (error := task.exception()) is None:
+                    return server, task.result()
+                errors.append(error)
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+    # Wrong credentials are the more useful explanation if other servers are merely down.
+    rejections = (error for error in errors if isinstance(error.__cause__ or error, AuthenticationError))
+    raise next(rejections, errors[-1] if errors else ConnectionError())

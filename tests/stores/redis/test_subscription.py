@@ -1,0 +1,46 @@
+"""When the Pub/Sub connection is kept, and when it is replaced."""
+
+import asyncio
+
+import pytest
+
+from aioelect import StoreUnavailable
+from aioelect.stores import RedisStore
+from support.proxy import Proxy
+from support.redis_locks import TIMEOUT
+from support.wait import eventually
+
+
+async def test_connection_that_drops_after_subscribing_backs_off(proxy: Proxy, name: str) -> None:
+    subscribed = asyncio.Event()
+    confirmations = proxy.reply("SUBSCRIBE", times=None).delay(0)
+    with RedisStore(proxy.client()).watch_record(name, lambda seconds: None if seconds else subscribed.set()):
+        for _ in range(5):
+            await subscribed.wait()
+            subscribed.clear()
+            proxy.cut()
+    *_, fourth, fifth = confirmations.hits
+    assert fifth.at - fourth.at >= 0.8  # the pauses are at least 0.1, 0.2, 0.4 and 0.8 s
+
+
+async def test_failed_request_keeps_a_working_subscription(proxy: Proxy, name: str) -> None:
+    store, hints = RedisStore(proxy.client()), list[float]()
+    proxy.reply("GET", times=None).hold()
+    with store.watch_record(name, hints.append):
+        await eventually(lambda: 0 in hints, TIMEOUT)
+        with pytest.raises(StoreUnavailable):
+            await store.read_record(name, timeout=1.1)
+        await eventually(lambda: hints.count(0) == 2, TIMEOUT)
+    assert {command.connection for command in proxy.commands if command.name == "SUBSCRIBE"} == {0}
+
+
+@pytest.mark.full
+async def test_failed_request_replaces_a_dead_subscription(proxy: Proxy, name: str) -> None:
+    store, hints = RedisStore(proxy.client()), list[float]()
+    proxy.reply("GET", times=None).hold()
+    with store.watch_record(name, hints.append):
+        await eventually(lambda: 0 in hints, TIMEOUT)
+        proxy.black_hole(0)
+        with pytest.raises(StoreUnavailable):
+            await store.read_record(name, timeout=1.1)
+        await eventually(lambda: hints.count(0) == 2, 40)  # sooner than the probe of a quiet connection
