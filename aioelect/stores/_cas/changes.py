@@ -1,0 +1,35 @@
+"""Turns a driver's stream of changes into hints."""
+
+from aioelect.stores._cas.driver import Entry
+from aioelect.stores._cas.expiry import Expiry
+from aioelect.stores._cas.sessions import Sessions
+from aioelect.stores._per_loop import PerLoop
+from aioelect.stores._watchers import Watchers
+
+_POLL = 2.0  # as in client-go
+
+
+class Changes:
+    """Wakes the watchers of one event loop when a lock changes hands or a record is written.
+
+    Renewals wake nobody. They go only to `Expiry`, so that a takeover happens one ttl after the last of them.
+    """
+
+    def __init__(self, sessions: PerLoop[Sessions], expiry: Expiry) -> None:
+        self.watchers = Watchers(self._listen, poll=_POLL)
+        self._sessions = sessions
+        self._expiry = expiry
+        self._states: dict[str, object] = {}
+
+    async def _listen(self) -> None:
+        self._states.clear()
+        with self._sessions.use() as sessions:
+            await sessions.follow(self.watchers.established, self._on_change)
+
+    def _on_change(self, entry: Entry) -> None:
+        self._expiry.observe(entry)
+        # The stream may skip a whole term, so a lock that is free again counts as a change.
+        state = (entry.lease.holder, entry.lease.duration) if entry.lease else entry.revision
+        if self._states.get(entry.key) != state:
+            self._states[entry.key] = state
+            self.watchers.changed(entry.key)

@@ -1,0 +1,141 @@
+"""Chooses the session for each request: a slow session is kept, and a dead one is replaced."""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
+
+from aioelect._util import clock
+from aioelect._util.tasks import spawn
+from aioelect.errors import StoreUnavailable
+from aioelect.stores._cas.driver import Driver, Entry, Value
+
+T = TypeVar("T")
+
+Connect = Callable[[list[str]], Driver]
+"""Returns a new driver, which tries the given addresses in their order."""
+
+_MAX_SESSIONS = 3
+_SPARE_LIFETIME = 30.0
+_STREAM_LIFETIME = 60.0  # a stream may have no heartbeat, so a dead connection looks like a quiet one
+
+
+class Session:
+    """A driver, and what is known about how well it works."""
+
+    def __init__(self, driver: Driver) -> None:
+        self.driver = driver
+        self.answered_at = clock.now()
+        self.pending: list[tuple[float, float]] = []  # the start and the timeout of each operation
+        self.streams: set[asyncio.Timeout] = set()
+        self.timed_out = False
+
+    async def read(self, key: str) -> Entry:
+        """Return the current version of a key."""
+        return await self._request(self.driver.read(key))
+
+    async def write(self, entry: Entry, value: Value) -> Entry | None:
+        """Replace `entry`, or return None if the key has changed."""
+        return await self._request(self.driver.write(entry, value))
+
+    async def read_locks(self) -> list[Entry]:
+        """Return at least the entries of all locks that are held."""
+        return await self._request(self.driver.read_locks())
+
+    def is_silent(self) -> bool:
+        """Return whether it has not answered for a quarter of a pending timeout, or is slow to connect."""
+        if self.timed_out and self.driver.is_connecting:
+            return True
+        now = clock.now()
+        return any(now - max(began, self.answered_at) > timeout / 4 for began, timeout in self.pending)
+
+    async def _request(self, request: Awaitable[T]) -> T:
+        reply = await request
+        self.answered_at = clock.now()
+        return reply
+
+
+class Sessions:
+    """The sessions of one store in one event loop. There is only one, unless it falls silent.
+
+    Args:
+        server: the name of the server in error messages.
+        addresses: the servers. Each new session begins with the next one.
+        connect: opens a session.
+    """
+
+    def __init__(self, server: str, addresses: Sequence[str], connect: Connect) -> None:
+        self._server = server
+        self._connect = connect
+        self._addresses = deque(addresses)
+        self._usable: list[Session] = []  # the one that completed an operation last comes first
+        self._open: set[Session] = set()  # includes the retired sessions, until they are closed
+
+    @asynccontextmanager
+    async def use(self, timeout: float) -> AsyncIterator[Session]:
+        """Provide a session for one operation, with a timeout for the whole block."""
+        session, began = self._choose(), clock.now()
+        was_connecting = session.driver.is_connecting
+        session.pending.append((began, timeout))
+        try:
+            async with asyncio.timeout(timeout):
+                yield session
+        except TimeoutError:
+            session.timed_out = True
+            if session.answered_at <= began and not was_connecting:
+                self._retire(session)
+            raise StoreUnavailable(f"{self._server} didn't answer within {timeout:.3g} s", reason="timeout") from None
+        else:
+            self._usable.sort(key=lambda other: other is not session)
+        finally:
+            session.pending.remove((began, timeout))
+            self._close_if_unused(session)
+
+    async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
+        """Report changes for a minute, or until the session is retired."""
+        session = self._choose()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_STREAM_LIFETIME) as stream:
+                session.streams.add(stream)
+                try:
+                    await session.driver.follow(on_open, on_change)
+                finally:
+                    session.streams.remove(stream)
+
+    async def aclose(self) -> None:
+        """Close all sessions."""
+        self._usable.clear()
+        await asyncio.gather(*map(self._close, self._open))
+
+    def _choose(self) -> Session:
+        for position, session in enumerate(self._usable.copy()):
+            is_unneeded = position > 0 and clock.now() - session.answered_at > _SPARE_LIFETIME
+            if session.driver.is_broken or (is_unneeded and not session.pending):
+                self._retire(session)
+                self._close_if_unused(session)
+        for session in self._usable:
+            # With a single address, another session would only repeat the same slow login.
+            if not session.is_silent() or (session.driver.is_connecting and len(self._addresses) <= 1):
+                return session
+        if len(self._usable) < _MAX_SESSIONS:
+            self._usable.append(Session(self._connect(list(self._addresses))))
+            self._addresses.rotate(-1)
+            self._open.add(self._usable[-1])
+        return self._usable[-1]
+
+    def _retire(self, session: Session) -> None:
+        """Send no new requests over a session. Its pending ones may still be answered."""
+        if session in self._usable:
+            self._usable.remove(session)
+        for stream in session.streams:
+            if not stream.expired():
+                stream.reschedule(0)
+
+    def _close_if_unused(self, session: Session) -> None:
+        if session in self._open and session not in self._usable and not session.pending:
+            spawn(self._close(session))
+
+    async def _close(self, session: Session) -> None:
+        await session.driver.aclose()
+        self._open.discard(session)

@@ -1,0 +1,136 @@
+"""The store protocol, in terms of reads and conditional writes."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from weakref import WeakValueDictionary
+
+from aioelect._core import timing
+from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._util import clock
+from aioelect.stores._cas.changes import Changes
+from aioelect.stores._cas.driver import Kind
+from aioelect.stores._cas.expiry import Expiry, seems_abandoned
+from aioelect.stores._cas.sessions import Connect, Session, Sessions
+from aioelect.stores._cas.tenure import Tenure, holder_of
+from aioelect.stores._per_loop import PerLoop
+
+_HEAD_START = 0.1  # enough for a waiter to hear of a release, read the key and write it
+_IDLE = 60.0  # a new session may have to log in again
+
+
+class CasStore:
+    """The base class of the stores that keep each lock and each record in one key, and write it by compare-and-set.
+
+    Args:
+        server: the name of the server in error messages.
+        addresses: the servers, unless the driver finds them itself.
+        connect: opens a session.
+        key: returns the key of a lock or a record.
+    """
+
+    # Each write waits for a majority of disks, so more would only lengthen the queue in front of the renewals.
+    max_in_flight = 16
+
+    def __init__(
+        self, server: str, addresses: Sequence[str], connect: Connect, key: Callable[[Kind, str], str]
+    ) -> None:
+        self._key = key
+        self._expiry = expiry = Expiry()
+        self._sessions = sessions = PerLoop(lambda: Sessions(server, addresses, connect), Sessions.aclose, idle=_IDLE)
+        self._changes = PerLoop(lambda: Changes(sessions, expiry), lambda changes: changes.watchers.aclose())
+        self._tenures: dict[Claim, Tenure] = {}
+        self._turns: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
+        self._others_first_until: dict[str, float] = {}
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        async with self._session(timeout) as session, self._turn(claim):
+            if queue and (until := self._others_first_until.get(claim.name)):
+                await asyncio.sleep(until - clock.now())
+            while True:
+                entry = await session.read(self._key("lock", claim.name))
+                lease, remaining = entry.lease, self._expiry.observe(entry)
+                if lease and remaining and lease.holder != holder_of(claim):
+                    self._tenures.pop(claim, None)  # no earlier write of this claim can succeed now
+                    return Held(remaining, lease.identity, seems_abandoned(entry.written_at, lease.duration))
+                tenure = self._tenures[claim] = Tenure(claim, entry)
+                if await tenure.take(session):
+                    return Granted(tenure.token)
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        tenure = self._tenures.get(claim)
+        if tenure is None:
+            return False
+        async with self._session(timeout) as session:
+            return await tenure.extend(session, claim.ttl)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        tenure = self._tenures.get(claim)
+        if tenure is None:
+            return False
+        try:
+            async with self._session(timeout) as session, self._turn(claim):
+                held = await (tenure.extend(session, keep) if keep else tenure.free(session))
+        except BaseException:  # keep the tenure for as long as the caller may retry
+            asyncio.get_running_loop().call_later(timing.RELEASE_TIMEOUT, self._tenures.pop, claim, None)
+            raise
+        self._tenures.pop(claim, None)
+        if held and not again:
+            self._let_others_go_first(claim.name)
+        return held
+
+    async def holder(self, name: str, *, timeout: float) -> Holder | None:
+        """Return who holds the name. A dead holder is reported until this store has seen it unchanged for its ttl."""
+        async with self._session(timeout) as session:
+            entry = await session.read(self._key("lock", name))
+        lease, remaining = entry.lease, self._expiry.observe(entry)
+        return Holder(lease.identity, lease.token, remaining, lease.metadata) if lease and remaining else None
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        return self._watch(self._key("lock", name), hint)
+
+    async def aclose(self) -> None:
+        await self._changes.aclose()
+        await self._sessions.aclose()
+
+    async def names(self, *, timeout: float) -> Sequence[str]:
+        async with self._session(timeout) as session:
+            entries = await session.read_locks()
+        return sorted(entry.lease.name for entry in entries if entry.lease and self._expiry.observe(entry))
+
+    async def read_record(self, name: str, *, timeout: float) -> str | None:
+        async with self._session(timeout) as session:
+            entry = await session.read(self._key("record", name))
+        return entry.value if isinstance(entry.value, str) else None
+
+    async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
+        async with self._session(timeout) as session:
+            while (entry := await session.read(self._key("record", name))).value == expected:
+                if await session.write(entry, value):
+                    return True
+            return False
+
+    def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
+        return self._watch(self._key("record", name), hint)
+
+    @asynccontextmanager
+    async def _session(self, timeout: float) -> AsyncIterator[Session]:
+        with self._sessions.use() as sessions:
+            async with sessions.use(timeout) as session:
+                yield session
+
+    @contextmanager
+    def _watch(self, key: str, hint: Hint) -> Iterator[None]:
+        # Polling is slow enough here for all watchers to take part, not only those that wait for a lock.
+        with self._changes.use() as changes, changes.watchers.watch(key, hint, waiting=True):
+            yield
+
+    def _turn(self, claim: Claim) -> asyncio.Lock:
+        """Keep the next task's acquisition from overtaking a release on another connection."""
+        return self._turns.setdefault((claim.name, claim.waiter), asyncio.Lock())
+
+    def _let_others_go_first(self, name: str) -> None:
+        """Delay our next acquisition. There is no queue, so a busy process would otherwise win every race."""
+        now = clock.now()
+        pending = {other: until for other, until in self._others_first_until.items() if until > now}
+        self._others_first_until = pending | {name: now + _HEAD_START}

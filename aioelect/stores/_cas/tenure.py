@@ -1,0 +1,81 @@
+"""The writes of one claim to its lock."""
+
+import hashlib
+import time
+from datetime import UTC, datetime
+
+from aioelect._core.store import Claim
+from aioelect._util import clock
+from aioelect.stores._cas.driver import Entry, Lease
+from aioelect.stores._cas.sessions import Session
+
+
+def holder_of(claim: Claim) -> str:
+    """Return what identifies a claim in a lease. It differs for each claim, and doesn't reveal the owner value."""
+    return f"{claim.identity}_{hashlib.sha256(claim.owner.encode()).hexdigest()[:24]}"
+
+
+class Tenure:
+    """Remembers the last version that a claim may overwrite, so that most renewals and releases take one request.
+
+    That is a version that the claim holds, or a free or expired one that it has tried to take.
+    """
+
+    def __init__(self, claim: Claim, entry: Entry) -> None:
+        self.token: int | None = None
+        self._claim = claim
+        self._holder = holder_of(claim)
+        self._entry = entry
+        self._last_overwritten: int | None = None  # the revision on top of which the latest write was sent
+        self._epoch = time.time() - clock.now()
+
+    async def take(self, session: Session) -> bool:
+        """Become the holder. Return False if another write came first."""
+        lease = self._entry.lease
+        if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
+            self.token = lease.token
+            return await self.extend(session, self._claim.ttl)
+        if not await self._write(session, self._entry, self._claim.ttl):
+            return False
+        self.token = self._entry.revision
+        return True
+
+    async def extend(self, session: Session, seconds: float) -> bool:
+        """Keep the lock for this long. Return False if the claim doesn't hold it."""
+        return await self._write_if_held(session, seconds)
+
+    async def free(self, session: Session) -> bool:
+        """Give up the lock. Return False if the claim didn't hold it."""
+        # If `take` got no answer, its write may still be on its way. It will fail once there is a newer version.
+        if not self._holds(self._entry) and await self._write(session, self._entry, None):
+            return False
+        return await self._write_if_held(session, None)
+
+    async def _write_if_held(self, session: Session, seconds: float | None) -> bool:
+        entry = self._entry
+        # An unanswered write, such as a concurrent renewal, may have replaced our version. Finding that out by a read
+        # is cheaper than by a conflict, since on an overloaded server it is the writes that are slow.
+        if entry.revision == self._last_overwritten:
+            entry = await session.read(entry.key)
+        while self._holds(entry):
+            if await self._write(session, entry, seconds):
+                return True
+            entry = await session.read(entry.key)  # the conflict may be with another write of this claim
+        return False
+
+    async def _write(self, session: Session, entry: Entry, seconds: float | None) -> bool:
+        self._last_overwritten = entry.revision
+        written = await session.write(entry, None if seconds is None else self._lease(seconds))
+        # The replies to concurrent renewals may arrive in either order.
+        if written and written.revision > self._entry.revision:
+            self._entry = written
+        return written is not None
+
+    def _holds(self, entry: Entry) -> bool:
+        return entry.lease is not None and entry.lease.holder == self._holder
+
+    def _lease(self, seconds: float) -> Lease:
+        # Others recognize a renewal by its new time, so this must advance even if the wall clock is set back.
+        now = datetime.fromtimestamp(self._epoch + clock.now(), UTC)
+        claim = self._claim
+        return Lease(claim.name, self._holder, seconds, now, claim.identity, self.token, claim.metadata)

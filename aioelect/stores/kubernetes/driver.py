@@ -1,0 +1,131 @@
+"""Requests for Lease objects, and what their errors mean."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+
+import httpx2
+from lightkube import ApiError, AsyncClient, ConfigError
+from lightkube.resources import coordination_v1
+
+from aioelect._util.tasks import spawn
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect.stores._cas.driver import Entry, Value
+from aioelect.stores.kubernetes.lease import decode, encode
+
+_TEMPORARY = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GONE, HTTPStatus.TOO_MANY_REQUESTS}
+_LOGIN_TIMEOUT = 60.0
+
+
+class KubernetesDriver:
+    """A `Driver` for the Leases of one namespace."""
+
+    def __init__(self, source: AsyncClient | Callable[[], AsyncClient], namespace: str | None) -> None:
+        self.is_broken = False
+        self._client = source if isinstance(source, AsyncClient) else _configure(source)
+        self._borrowed = self._client is source
+        self._namespace = namespace
+        # An exec plugin may be slower than any request's timeout, so it runs in a task.
+        user = self._client.config.user
+        self._login = spawn(self._log_in()) if user and user.exec else None
+
+    @property
+    def is_connecting(self) -> bool:
+        return self._login is not None and not self._login.done()
+
+    async def read(self, key: str) -> Entry:
+        async with self._request("get"):
+            try:
+                return decode(await self._client.get(coordination_v1.Lease, key, namespace=self._namespace))
+            except ApiError as error:
+                if error.status.reason == "NotFound":
+                    return Entry(key)
+                raise
+
+    async def write(self, entry: Entry, value: Value) -> Entry | None:
+        resource = encode(entry, value, self._namespace)
+        async with self._request("update" if entry.revision else "create"):
+            try:
+                if entry.revision:
+                    return decode(await self._client.replace(resource))
+                return decode(await self._client.create(resource))
+            except ApiError as error:
+                if error.status.code == HTTPStatus.CONFLICT:
+                    return None
+                raise
+
+    async def read_locks(self) -> list[Entry]:
+        async with self._request("list"):
+            return [
+                decode(lease) async for lease in self._client.list(coordination_v1.Lease, namespace=self._namespace)
+            ]
+
+    async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
+        async with self._request("watch"):
+            on_open()  # lightkube doesn't say when a watch is open, but the watch begins with all existing Leases
+            # Never resume from a version. After "410 Gone", even a Lease's current version may be too old.
+            async for change, resource in self._client.watch(coordination_v1.Lease, namespace=self._namespace):
+                entry = decode(resource)
+                on_change(Entry(entry.key) if change == "DELETED" else entry)
+
+    async def aclose(self) -> None:
+        if self._login:
+            self._login.cancel()
+            await asyncio.wait({self._login})
+        if not self._borrowed:
+            await self._client.aclose()
+
+    async def _log_in(self) -> None:
+        # Any request makes lightkube run the plugin and keep the token. The next request will report what is wrong.
+        with suppress(Exception):
+            async with asyncio.timeout(_LOGIN_TIMEOUT):
+                await self._client.get(coordination_v1.Lease, "aioelect-login", namespace=self._namespace)
+
+    @asynccontextmanager
+    async def _request(self, verb: str) -> AsyncIterator[None]:
+        if self._login and not self._login.done():
+            await asyncio.wait({self._login})
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - lightkube lets the errors of all its dependencies through
+            if isinstance(error, httpx2.TimeoutException):
+                self.is_broken = True  # the client's other connections may be dead too
+            raise _translate(error, verb, self._namespace or self._client.namespace) from None
+
+
+def _configure(make_client: Callable[[], AsyncClient]) -> AsyncClient:
+    try:
+        return make_client()
+    except Exception as error:  # noqa: BLE001 - a parser's message may quote a token
+        detail = error if isinstance(error, (ConfigError, OSError)) else type(error).__name__
+        message = f"can't configure a Kubernetes client ({detail}): run in a pod, or set KUBECONFIG to a valid file"
+        raise StoreRejected(message, reason="configuration") from None
+
+
+def _translate(error: Exception, verb: str, namespace: str) -> StoreError:
+    failed = f"can't {verb} Leases in the Kubernetes namespace {namespace!r}"
+    match error:
+        case ApiError():
+            return _from_status(error.status.code or 500, f"{failed} ({error.status.code}: {error!s:.400})", verb)
+        case httpx2.HTTPStatusError():
+            return _from_status(error.response.status_code, f"{failed} ({error.response.status_code})", verb)
+        case ConfigError() | FileNotFoundError():
+            return StoreRejected(f"{failed} ({error}): check the user in your kubeconfig", reason="authentication")
+        case httpx2.TimeoutException():
+            return StoreUnavailable(f"{failed}: no answer", reason="timeout")
+        case httpx2.ConnectError() if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            return StoreRejected(f"{failed} ({error}): check the cluster's certificate-authority", reason="tls")
+        case _:  # the text may quote a header
+            return StoreUnavailable(f"{failed}: {type(error).__name__}", reason="connection")
+
+
+def _from_status(status: int, failed: str, verb: str) -> StoreError:
+    if status in _TEMPORARY or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return StoreUnavailable(failed, reason="busy")
+    if status == HTTPStatus.UNAUTHORIZED:
+        return StoreRejected(f"{failed}: check the token or client certificate", reason="authentication")
+    if status == HTTPStatus.FORBIDDEN:
+        advice = f"the account needs a Role with the verb {verb!r} on leases in coordination.k8s.io"
+        return StoreRejected(f"{failed}: {advice}", reason="permission")
+    return StoreRejected(failed)
