@@ -21,12 +21,14 @@ CONDA_FORGE = {
     "postgresql-18": ["postgresql=18"],
     "etcd-3.4": ["etcd=3.4"],
     "kubernetes-1.34": ["kubernetes-server=1.34", "kubernetes-client=1.34"],
+    "consul-1.7": ["consul=1.7"],
+    "openjdk-17": ["openjdk=17"],
     "actionlint": ["actionlint"],
     "python-3.12": ["python=3.12"],
     "python-3.13": ["python=3.13"],
     "python-3.14": ["python=3.14"],
 }
-DEBIAN = ["libfaketime", "nutcracker", "pgbouncer", "prometheus"]
+DEBIAN = ["libfaketime", "libzookeeper-java", "nutcracker", "pgbouncer", "prometheus"]
 PACKAGES = [*CONDA_FORGE, *DEBIAN]
 REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-", "valkey-"))]
 

@@ -145,7 +145,8 @@ async def test_slow_exec_plugin(kubernetes: Kubernetes, tmp_path: Path, expired:
         await eventually(answers, timeout=40)
 
 
-async def test_frozen_server(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+async def test_frozen_server(kubernetes: Kubernetes, new_store: NewStore) -> None:
+    store = new_store()  # without `Network`, whose connections would be shared by all clients of the store
     with pytest.raises(LeaseLost) as caught:
         async with FencedLock(store, "a", ttl=3) as old:
             kubernetes.server.pause()
