@@ -153,6 +153,18 @@ class ListingStore(Store, Protocol):
 
 
 @runtime_checkable
+class ForceReleaseStore(Store, Protocol):
+    """A store that lets an operator take a lock away from its holder, as `aioelect release` does."""
+
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        """Free the name if its holder has this token, and give watchers a hint. Return whether it was freed.
+
+        The comparison and the release are one atomic step, so a later holder is never affected. The holder learns of
+        the loss at its next renewal. Until then, it may work at the same time as its successor.
+        """
+
+
+@runtime_checkable
 class PermitStore(Store, Protocol):
     """A store that finds a semaphore's free permit faster than by trying each."""
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from aioelect._core.store import (
     BoundedStore,
     Claim,
+    ForceReleaseStore,
     Granted,
     Held,
     Hint,
@@ -27,6 +28,7 @@ __all__ = [
     "BoundedStore",
     "Claim",
     "EtcdStore",
+    "ForceReleaseStore",
     "Granted",
     "Held",
     "Hint",

@@ -103,6 +103,10 @@ class MemoryStore:
         """See `ListingStore`."""
         return [name for name in list(self._locks) if isinstance(self._find(name), _Lock)]
 
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        lock = self._find(name)
+        return isinstance(lock, _Lock) and lock.token == token and await self.release(lock.claim, timeout=timeout)
+
     async def read_record(self, name: str, *, timeout: float) -> str | None:
         """See `RecordStore`."""
         await asyncio.sleep(0)

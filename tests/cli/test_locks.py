@@ -62,3 +62,8 @@ async def test_release_needs_the_token(shell: Shell, redis: Redis) -> None:
     with pytest.raises(LeaseLost):
         await term.renew()
     await term.release()
+
+
+async def test_release_explains_that_a_store_does_not_support_it(shell: Shell) -> None:
+    command = await shell.call("release", "job", "--token=1", "--store=postgresql://localhost/app", code=64)
+    assert "PostgresStore can't take a lock away" in command.err

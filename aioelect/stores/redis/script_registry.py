@@ -41,6 +41,7 @@ class Script:
 ACQUIRE = Script("queue", "acquire")
 RENEW = Script("renew", by_source=True)  # it is short, and races a deadline
 RELEASE = Script("queue", "release")
+FORCE_RELEASE = Script("force_release")
 HOLDER = Script("holder")
 WRITE_RECORD = Script("write_record")
 

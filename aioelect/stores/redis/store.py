@@ -18,7 +18,15 @@ from aioelect.stores.redis.errors import checked, failed, unexpected
 from aioelect.stores.redis.keys import FENCE_MS, Keys, Layout, lock_value, milliseconds, parse_holder
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.replicas import Replicas
-from aioelect.stores.redis.script_registry import ACQUIRE, HOLDER, RELEASE, RENEW, WRITE_RECORD, ScriptRegistry
+from aioelect.stores.redis.script_registry import (
+    ACQUIRE,
+    FORCE_RELEASE,
+    HOLDER,
+    RELEASE,
+    RENEW,
+    WRITE_RECORD,
+    ScriptRegistry,
+)
 from aioelect.stores.redis.subscription import POLL_INTERVAL
 
 _SHORTEST_RESERVATION = 0.1
@@ -153,6 +161,13 @@ class RedisStore:
     async def names(self, *, timeout: float) -> Sequence[str]:
         keys = await self._connections.scan(self._layout.pattern(), timeout=timeout)
         return sorted(name for key in keys if (name := self._layout.name_of(key)))
+
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        keys = self._layout.keys(name)
+        # The waiters for a permit listen to its semaphore, whose key is the permit's key without the number.
+        channels = {self._layout.channel(key) for key in (keys.lock, keys.lock.rstrip("0123456789"))}
+        reply = await self._scripts.run(FORCE_RELEASE, (keys.lock, keys.fence), (token, *channels), timeout=timeout)
+        return checked(reply, keys.lock) == 1
 
     async def read_record(self, name: str, *, timeout: float) -> str | None:
         key = self._layout.record(name)

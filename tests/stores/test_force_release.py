@@ -1,0 +1,62 @@
+"""What a `ForceReleaseStore` must do."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import FencedLock, LeaseLost, Semaphore
+from aioelect.stores import Claim, ForceReleaseStore, Granted, MemoryStore, RedisStore
+
+TIMEOUT = 10
+LONG = 600  # a ttl that no test waits for
+
+
+@pytest.fixture(params=["memory", "redis"])
+async def store(request: pytest.FixtureRequest, redis: Redis) -> AsyncIterator[ForceReleaseStore]:
+    store = MemoryStore() if request.param == "memory" else RedisStore(redis)
+    yield store
+    await store.aclose()
+
+
+def new_claim() -> Claim:
+    return Claim("a", secrets.token_hex(16), LONG, "pod", secrets.token_hex(8))
+
+
+async def test_holder_loses_its_lock(store: ForceReleaseStore) -> None:
+    with pytest.raises(LeaseLost):
+        async with FencedLock(store, "a", ttl=LONG) as term:
+            assert await store.force_release("a", term.token, timeout=TIMEOUT)
+            await term.renew()
+
+
+async def test_token_of_an_earlier_holder_releases_nothing(store: ForceReleaseStore) -> None:
+    async with FencedLock(store, "a", ttl=LONG) as earlier:
+        pass
+    assert not await store.force_release("a", earlier.token, timeout=TIMEOUT)
+    async with FencedLock(store, "a", ttl=LONG) as term:
+        assert not await store.force_release("a", earlier.token, timeout=TIMEOUT)
+        await term.renew()
+
+
+async def test_reservation_is_not_released(store: ForceReleaseStore) -> None:
+    granted = await store.acquire(holder := new_claim(), queue=False, timeout=TIMEOUT)
+    assert isinstance(granted, Granted) and granted.token
+    await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+    await store.release(holder, timeout=TIMEOUT)
+    assert not await store.force_release("a", granted.token, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("name", ["a", "a#0"], ids=["lock", "permit"])
+async def test_waiter_does_not_wait_for_the_ttl(store: ForceReleaseStore, name: str) -> None:
+    granted = await store.acquire(new_claim()._replace(name=name), queue=False, timeout=TIMEOUT)
+    assert isinstance(granted, Granted) and granted.token
+    lock = FencedLock(store, "a", ttl=LONG) if name == "a" else Semaphore(store, "a", permits=1, ttl=LONG)
+    waiter = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(0.3)  # on a slow machine it may not be waiting yet, and the test passes trivially
+    assert await store.force_release(name, granted.token, timeout=TIMEOUT)
+    term = await asyncio.wait_for(waiter, 30)
+    assert term.token > granted.token
+    await term.release()
