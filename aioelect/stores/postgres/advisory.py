@@ -2,8 +2,9 @@
 
 import asyncio
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import asyncpg
 
@@ -11,15 +12,21 @@ from aioelect._core.store import Claim, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import StoreRejected
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.postgres.database import Database, check_dsn
+from aioelect.stores.postgres.background import result_of
+from aioelect.stores.postgres.database import POOL_SIZE, Database
+from aioelect.stores.postgres.dsn import connect_arguments
 from aioelect.stores.postgres.errors import translated
+from aioelect.stores.postgres.pool import Pool
 
 _CHANNEL = "aioelect.advisory"
+_WANTED = "aioelect.wanted"
 _GIVE_WAY = 0.25  # seconds for which a process lets others go first
 
-# With $2, this also tells the holder that somebody is waiting.
-_HOLDER = """
-    SELECT application_name, CASE WHEN $2 THEN pg_notify('aioelect.wanted.' || $1::bigint, '') END
+# With $2, this also tells the holder that somebody is waiting. Holders of version 0.2 listen to a channel per key.
+_HOLDER = f"""
+    SELECT application_name,
+        CASE WHEN $2 THEN pg_notify('{_WANTED}', $1::bigint::text) END,
+        CASE WHEN $2 THEN pg_notify('{_WANTED}.' || $1::bigint, '') END
     FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = $1
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -27,12 +34,12 @@ _HOLDER = """
 # If the holder's machine vanishes, the server ends the session after 1.5 ttl. It must not do so sooner.
 _SET_UP = """
     SELECT set_config(name, value, false) FROM (VALUES
-        ('application_name', $1),
+        ('application_name', convert_from(decode('{identity_in_hex}', 'hex'), 'UTF8')),
         ('idle_session_timeout', '0'),
-        ('tcp_keepalives_idle', ceil($2::float8)::text),
-        ('tcp_keepalives_interval', ceil($2 / 4)::text),
-        ('tcp_user_timeout', ceil($2 * 1500)::text)
-    ) AS settings (name, value) WHERE current_setting(name, true) IS NOT NULL
+        ('tcp_keepalives_idle', ceil({ttl:f})::text),
+        ('tcp_keepalives_interval', ceil({ttl:f} / 4)::text),
+        ('tcp_user_timeout', ceil({ttl:f} * 1500)::text)
+    ) AS settings (name, value) WHERE current_setting(name, true) IS NOT NULL;
 """
 
 
@@ -41,15 +48,15 @@ class AdvisoryStore:
 
     It promises less than `PostgresStore`. Each lock takes a connection, and is lost with it. A frozen process keeps its
     locks, and `min_hold` ends with the process. There are no records and no metadata, and no fencing tokens unless you
-    give the lock `tokens=PostgresSequence(...)`. A pooler such as PgBouncer is refused with `StoreRejected`.
+    give the lock `tokens=PostgresSequence(...)`. A pooler such as PgBouncer causes `StoreRejected`.
 
     Args:
-        dsn: "postgresql://user@host/database".
+        dsn: a URL like "postgresql://user@host/database", with options as for libpq or SQLAlchemy.
         prefix: keeps your names apart from those of other applications in the same database.
-        options: for `asyncpg.connect()`.
+        options: arguments for `asyncpg.connect()`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: If an argument is invalid, or the URL has a security option that asyncpg can't enforce.
 
     Examples:
         >>> store = AdvisoryStore("postgresql://localhost/app")
@@ -57,17 +64,21 @@ class AdvisoryStore:
     """
 
     def __init__(self, dsn: str, *, prefix: str = "aioelect", **options: object) -> None:
-        dsn = check_dsn(dsn)
+        arguments = connect_arguments(dsn, options)
         self._prefix = validation.name("prefix", prefix)
-        self._databases = PerLoop(lambda: Database(dsn, options, _CHANNEL), Database.aclose)
+        self._databases = PerLoop(partial(_AdvisoryDatabase, arguments), _AdvisoryDatabase.aclose)
         self._sessions: dict[Claim, _Session] = {}
         self._give_way_until: dict[str, float] = {}
 
     def __repr__(self) -> str:
         return f"<AdvisoryStore prefix={self._prefix!r}>"
 
+    @property
+    def max_in_flight(self) -> int:
+        """The size of the connection pool. A renewal uses the connection of its lock."""
+        return POOL_SIZE
+
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        """See `Store`."""
         if claim.metadata not in (None, "{}"):
             raise StoreRejected("advisory locks can't carry metadata: use PostgresStore", reason="configuration")
         if session := self._sessions.get(claim):
@@ -76,24 +87,23 @@ class AdvisoryStore:
         if queue and (pause := self._give_way_until.get(claim.name, 0) - clock.now()) > 0:
             return Held(pause)
         # Waiters don't block in pg_advisory_lock(): a statement that runs for days would hold up VACUUM.
-        with translated():
-            async with asyncio.timeout(timeout):
-                if holder := await self._holder(claim.name, timeout, wanted=queue):
-                    return Held(max(claim.ttl / 10, 0.25), holder.identity)  # a crash sends no hint
-                return await self._try_lock(claim)
+        deadline = clock.now() + timeout
+        if holder := await self._holder(claim.name, timeout, wanted=queue):
+            return Held(max(claim.ttl / 10, 0.25), holder.identity)  # a crash sends no hint
+        with translated(claim.name):
+            async with asyncio.timeout(deadline - clock.now()):
+                return await self._try_lock(claim, deadline - clock.now())
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        """See `Store`."""
         if session := self._sessions.get(claim):
             await session.renew(timeout)
         return session is not None
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        """See `Store`."""
         session = self._sessions.pop(claim, None)
         if session is None:
             return False
-        if session.wanted.is_set() and not again:
+        if session.wanted and not again:
             self._give_way_until[claim.name] = clock.now() + keep + _GIVE_WAY
             asyncio.get_running_loop().call_later(keep + _GIVE_WAY, self._give_way_until.pop, claim.name, None)
         if keep:
@@ -103,12 +113,11 @@ class AdvisoryStore:
         return True
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """See `Store`. The identity is the session's `application_name`: at most 63 ASCII characters."""
+        """Return the holder. Its identity is the session's `application_name`, at most 63 ASCII characters."""
         return await self._holder(name, timeout, wanted=False)
 
     @contextmanager
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
-        """See `Store`."""
         key = str(self._key(name))
         with self._databases.use() as database, database.watchers.watch(key, hint, waiting=bool(waiter)):
             yield
@@ -119,17 +128,20 @@ class AdvisoryStore:
 
     async def _holder(self, name: str, timeout: float, *, wanted: bool) -> Holder | None:
         with self._databases.use() as database:
-            rows = await database.fetch(_HOLDER, self._key(name), wanted, timeout=timeout)
-            _refuse_pooler(database)
+            rows = await database.fetch(_HOLDER, self._key(name), wanted, timeout=timeout, name=name)
+            _reject_pooler(database)
         return Holder(rows[0]["application_name"] or None, None, None) if rows else None
 
-    async def _try_lock(self, claim: Claim) -> Granted | Held:
+    async def _try_lock(self, claim: Claim, timeout: float) -> Granted | Held:
         with ExitStack() as stack:
             database = stack.enter_context(self._databases.use())
-            connection = await database.connect()
-            stack.callback(connection.terminate)  # this also undoes a try whose reply we didn't get
-            _refuse_pooler(database)
+            # Leave time for the reply. Otherwise a slow server would cost a new connection on every attempt.
+            async with asyncio.timeout(max(timeout - 2 * database.pool.latency, timeout / 4)):
+                connection = await database.unused_sessions.detach(timeout)
+            stack.callback(connection.terminate)  # this also undoes an attempt whose reply we didn't get
             session = _Session(database, connection, claim, self._key(claim.name))
+            database.sessions[connection] = session
+            stack.callback(database.sessions.pop, connection)
             if not await session.try_lock():
                 return Held(0)
             self._sessions[claim] = session
@@ -144,12 +156,33 @@ class AdvisoryStore:
         return int.from_bytes(digest, signed=True)
 
 
+class _AdvisoryDatabase(Database):
+    """Also opens the connections for new locks. One that takes too long for its request serves the next attempt."""
+
+    def __init__(self, arguments: Mapping[str, object]) -> None:
+        super().__init__(arguments, _CHANNEL)
+        self.unused_sessions = Pool(partial(self.connect, self._set_up_session), POOL_SIZE)
+        self.sessions: dict[asyncpg.Connection, _Session] = {}
+
+    async def aclose(self) -> None:
+        await self.unused_sessions.aclose()
+        await super().aclose()
+
+    async def _set_up_session(self, connection: asyncpg.Connection) -> None:
+        _reject_pooler(self)
+        await connection.add_listener(_WANTED, self._on_wanted)
+
+    def _on_wanted(self, connection: asyncpg.Connection, _pid: int, _channel: str, key: str) -> None:
+        if session := self.sessions.get(connection):
+            session.note_waiter(key)
+
+
 class _Session:
-    """The connection of one lock. The server knows no ttl, so we hang up when that has run out."""
+    """The connection of one lock. The server knows no ttl, so we close the connection when the ttl has run out."""
 
     def __init__(self, database: Database, connection: asyncpg.Connection, claim: Claim, key: int) -> None:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.wanted = asyncio.Event()
+        self.wanted = False
         self._database = database
         self._connection = connection
         self._claim = claim
@@ -159,32 +192,45 @@ class _Session:
         connection.add_termination_listener(self._on_closed)
 
     async def try_lock(self) -> bool:
-        await self._connection.execute(_SET_UP, self._claim.identity, self._claim.ttl)
-        await self._connection.add_listener(f"aioelect.wanted.{self._key}", lambda *_: self.wanted.set())
-        if await self._notify_if("pg_try_advisory_lock"):
+        # Statements without parameters need no preparation, so this takes a single round trip.
+        set_up = _SET_UP.format(identity_in_hex=self._claim.identity.encode().hex(), ttl=self._claim.ttl)
+        if await self._execute(set_up + self._notify_if("pg_try_advisory_lock")) == "SELECT 1":
             self.end_in(self._claim.ttl)
             return True
         return False
 
     async def renew(self, timeout: float) -> None:
         # A timeout leaves the connection open: closing it would free the lock while the work still runs.
-        await self._database.run(self._execute("SELECT"), timeout)
+        with translated(self._claim.name):
+            async with asyncio.timeout(timeout):
+                while self._busy.locked():
+                    # If the earlier renewal is confirmed, this one is about to be cancelled. Sending it nevertheless
+                    # would delay the next renewal, since they all share one connection.
+                    async with self._busy:
+                        pass
+                    await asyncio.sleep(timeout / 100)
+                await result_of(self._database.background.start(self._execute("SELECT")))
         self.end_in(self._claim.ttl)
 
     async def unlock(self, timeout: float) -> None:
-        try:
-            await self._database.run(self._notify_if("pg_advisory_unlock"), timeout)
-        finally:
-            self._connection.terminate()
+        request = self._database.background.start(self._execute(self._notify_if("pg_advisory_unlock")))
+        request.add_done_callback(lambda _: self._connection.terminate())
+        self.end_in(timeout)
+        with translated(self._claim.name):
+            async with asyncio.timeout(timeout):
+                await result_of(request)
+
+    def note_waiter(self, key: str) -> None:
+        if key == str(self._key):
+            self.wanted = True
 
     def end_in(self, seconds: float) -> None:
         if self._expiry:
             self._expiry.cancel()
         self._expiry = asyncio.get_running_loop().call_later(seconds, self._connection.terminate)
 
-    async def _notify_if(self, function: str) -> bool:
-        statement = f"SELECT pg_notify('{_CHANNEL}', '{self._key}') WHERE {function}({self._key})"
-        return await self._execute(statement) == "SELECT 1"
+    def _notify_if(self, function: str) -> str:
+        return f"SELECT pg_notify('{_CHANNEL}', '{self._key}') WHERE {function}({self._key})"
 
     async def _execute(self, statement: str) -> str:
         async with self._busy:
@@ -196,7 +242,7 @@ class _Session:
         self.ended.set_result(None)
 
 
-def _refuse_pooler(database: Database) -> None:
+def _reject_pooler(database: Database) -> None:
     if database.behind_pooler:
         message = "the DSN leads to a pooler such as PgBouncer, where several clients could hold one advisory lock"
         raise StoreRejected(f"{message}: use PostgresStore, or connect to the server itself", reason="configuration")

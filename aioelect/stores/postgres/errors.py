@@ -21,17 +21,24 @@ _UNAVAILABLE = {
 _REJECTED = {
     "28": ("authentication", "correct the user and password in the DSN, or pg_hba.conf"),
     "3D000": ("configuration", "correct the DSN, or create the database"),
-    "42501": ("permission", "run `store.ddl` as an administrator, and grant what docs/stores/postgres.md lists"),
+    "42501": (
+        "permission",
+        "to create or upgrade the schema, run `store.ddl` as an administrator; "
+        "then grant the privileges that docs/stores/postgres.md lists",
+    ),
 }
 
 
 @contextmanager
-def translated() -> Iterator[None]:
-    """Raise store errors in place of the driver's. They are not chained, since some quote the DSN."""
+def translated(name: str | None = None) -> Iterator[None]:
+    """Raise store errors in place of the driver's. They are not chained, since some quote the DSN.
+
+    The server's own errors may concern a single row, so they mention the `name` of the lock or record.
+    """
     try:
         yield
     except asyncpg.PostgresError as error:
-        raise _from_server(error.sqlstate or "", str(error)) from None
+        raise _from_server(error.sqlstate or "", str(error), name) from None
     except TimeoutError:
         raise StoreUnavailable("PostgreSQL didn't answer in time", reason="timeout") from None
     except OSError as error:
@@ -49,11 +56,12 @@ def translated() -> Iterator[None]:
         raise StoreUnavailable(f"no connection to PostgreSQL: {type(error).__name__}", reason="connection") from None
 
 
-def _from_server(state: str, text: str) -> StoreError:
+def _from_server(state: str, text: str, name: str | None) -> StoreError:
+    request = f"the request{f' for {name!r}' if name else ''} ({state} {text})"
     for start, reason in _UNAVAILABLE.items():
         if state.startswith(start):
-            return StoreUnavailable(f"PostgreSQL is unavailable ({state} {text})", reason=reason)
+            return StoreUnavailable(f"PostgreSQL couldn't serve {request}", name=name, reason=reason)
     for start, (reason, advice) in _REJECTED.items():
         if state.startswith(start):
-            return StoreRejected(f"PostgreSQL refused ({state} {text}): {advice}", reason=reason)
-    return StoreRejected(f"PostgreSQL refused ({state} {text})")
+            return StoreRejected(f"PostgreSQL rejected {request}: {advice}", name=name, reason=reason)
+    return StoreRejected(f"PostgreSQL rejected {request}", name=name)

@@ -1,0 +1,112 @@
+"""Translates the URLs that people use with libpq and SQLAlchemy into arguments for asyncpg.
+
+asyncpg sends every option that it doesn't know to the server as a setting. The server rejects unknown settings, so an
+option that isn't listed here is either honoured or causes an error.
+"""
+
+import ssl
+from collections.abc import Mapping
+from urllib.parse import parse_qs, urlencode
+
+from aioelect.errors import ConfigurationError
+
+# These tune a driver or a socket. The store has its own timeouts, and replaces dead connections by itself.
+_IGNORED = {
+    "async_fallback",
+    "client_encoding",
+    "command_timeout",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "load_balance_hosts",
+    "max_cacheable_statement_size",
+    "max_cached_statement_lifetime",
+    "pgbouncer",
+    "sslcompression",
+    "sslsni",
+    "tcp_user_timeout",
+}
+_VERIFY_INSTEAD = "authenticate the server with sslmode=verify-full and sslrootcert=system (or your CA file) instead"
+# asyncpg doesn't implement these. Each has the values that demand nothing, and advice for the other values.
+_UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
+    "channel_binding": (("disable", "prefer"), _VERIFY_INSTEAD),
+    "gssencmode": (("disable", "prefer"), _VERIFY_INSTEAD),
+    "hostaddr": ((), "use the address as the host"),
+    "require_auth": ((), _VERIFY_INSTEAD),
+    "requirepeer": ((), "protect the directory of the socket instead"),
+    "requiressl": (("0",), "use sslmode=require instead"),
+    "sslcertmode": (("allow",), "use sslcert and sslkey instead"),
+    "sslcrldir": ((), "use sslcrl instead"),
+}
+
+
+def connect_arguments(dsn: object, options: Mapping[str, object]) -> dict[str, object]:
+    """Return the arguments for `asyncpg.connect()`. The keyword `options` take precedence over those in the URL."""
+    scheme, _, rest = dsn.partition("://") if isinstance(dsn, str) else ("", "", "")
+    if scheme.partition("+")[0] not in ("postgresql", "postgres"):  # SQLAlchemy's URLs name a driver after the "+"
+        raise _invalid("expected a str like 'postgresql://user@host/database'; the store opens its own connections")
+    address, _, query_string = rest.partition("?")
+    query = _parse_query(query_string)
+    _remove_unsupported(query)
+    _translate_tls(query)
+
+    arguments: dict[str, object] = {"target_session_attrs": "read-write"}
+    for name in "timeout", "connect_timeout":
+        if (seconds := _pop_number(query, name)) and seconds > 0:
+            arguments["timeout"] = seconds
+    for name in "statement_cache_size", "prepared_statement_cache_size":
+        if _pop_number(query, name) == 0:
+            arguments["statement_cache_size"] = 0
+    return {"dsn": f"postgresql://{address}?{urlencode(query)}", **arguments, **options}
+
+
+def _parse_query(query_string: str) -> dict[str, str]:
+    try:
+        query = parse_qs(query_string, strict_parsing=True)
+    except ValueError:
+        raise _invalid("expected name=value options after the '?'; URL-encode the password") from None
+    # SQLAlchemy lists several hosts by repeating the option.
+    return {
+        name: ",".join(values) if name == "host" else values[-1]
+        for name, values in query.items()
+        if name not in _IGNORED
+    }
+
+
+def _remove_unsupported(query: dict[str, str]) -> None:
+    for name, (harmless, advice) in _UNSUPPORTED.items():
+        if name in query and query.pop(name) not in harmless:
+            raise _invalid(f"asyncpg can't enforce the option {name}: remove it, and {advice}")
+
+
+def _translate_tls(query: dict[str, str]) -> None:
+    mode = query.pop("ssl", "").lower()
+    if mode in ("true", "1"):  # as with asyncpg's `ssl=True`, the certificate is verified unless sslmode says otherwise
+        if "sslmode" not in query:
+            query["sslmode"] = "verify-full"
+            query.setdefault("sslrootcert", "system")
+        mode = query["sslmode"] if query["sslmode"].startswith("verify") else "require"
+    elif mode in ("false", "0"):
+        mode = "disable"
+    if mode and query.setdefault("sslmode", mode) != mode:
+        raise _invalid("the options ssl and sslmode contradict each other: remove one of them")
+
+    if query.get("sslrootcert") == "system":
+        if query.setdefault("sslmode", "verify-full") != "verify-full":  # anybody can get a certificate from those CAs
+            raise _invalid("sslrootcert=system requires sslmode=verify-full")
+        if not (ca_file := ssl.get_default_verify_paths().cafile):
+            raise _invalid("this system has no default CA file: set sslrootcert to the path of one")
+        query["sslrootcert"] = ca_file
+
+
+def _pop_number(query: dict[str, str], name: str) -> float | None:
+    try:
+        return float(query.pop(name)) if name in query else None
+    except ValueError:
+        raise _invalid(f"the option {name} must be a number") from None
+
+
+def _invalid(problem: str) -> ConfigurationError:
+    return ConfigurationError(f"dsn: {problem}", reason="dsn")  # never quotes the URL, which may contain a password

@@ -1,0 +1,60 @@
+"""Turns notifications into hints, so that a release wakes only the waiter that is next in the queue.
+
+The functions in `schema.sql` send these payloads:
+
+    turn:<waiter>:<name>   the lock is reserved for this waiter; without a waiter, the reservation has been taken up
+    lock:<name>            the lock has changed; this follows every "turn" message, and version 0.2 knows no other
+    record:<name>          the record was written
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from aioelect._core.store import Hint
+from aioelect.stores._watchers import Watchers
+
+_RESERVATION = 1.0  # seconds, as in `schema.sql`
+
+
+class Turns:
+    """Wakes the waiter whose turn it is. If that waiter doesn't take the lock in time, wakes all of them."""
+
+    def __init__(self, watchers: Watchers) -> None:
+        self._watchers = watchers
+        self._reservations: dict[str, asyncio.TimerHandle] = {}
+        self._announced: str | None = None  # the lock that the previous message was about, if that was a "turn"
+
+    @contextmanager
+    def watch(self, name: str, hint: Hint, waiter: str, *, semaphore: bool) -> Iterator[None]:
+        """Call `hint` when the waiter has a chance of getting the lock, or one of the semaphore's permits."""
+        with (
+            self._watchers.watch(f"waiter:{waiter}", hint, waiting=True),
+            self._watchers.watch(f"permits:{name}" if semaphore else f"queue:{name}", hint, waiting=True),
+        ):
+            yield
+
+    def notified(self, payload: str) -> None:
+        """Handle a notification."""
+        kind, _, name = payload.partition(":")
+        announced, self._announced = self._announced, None
+        if kind == "turn":
+            waiter, _, self._announced = name.partition(":")
+            self._start_turn(self._announced, waiter)
+            return
+        self._watchers.changed(payload)
+        if kind == "lock" and name != announced:
+            self._wake_all(name)
+
+    def _start_turn(self, name: str, waiter: str) -> None:
+        if timer := self._reservations.pop(name, None):
+            timer.cancel()
+        if waiter:
+            self._watchers.changed(f"waiter:{waiter}")
+            self._reservations[name] = asyncio.get_running_loop().call_later(_RESERVATION, self._wake_all, name)
+
+    def _wake_all(self, name: str) -> None:
+        if timer := self._reservations.pop(name, None):
+            timer.cancel()
+        self._watchers.changed(f"queue:{name}")
+        self._watchers.changed(f"permits:{name.rpartition('#')[0]}")
