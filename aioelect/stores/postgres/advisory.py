@@ -23,10 +23,10 @@ _WANTED = "aioelect.wanted"
 _GIVE_WAY = 0.25  # seconds for which a process lets others go first
 
 # With $2, this also tells the holder that somebody is waiting. Holders of version 0.2 listen to a channel per key.
-_HOLDER = f"""
+_HOLDER = """
     SELECT application_name,
-        CASE WHEN $2 THEN pg_notify('{_WANTED}', $1::bigint::text) END,
-        CASE WHEN $2 THEN pg_notify('{_WANTED}.' || $1::bigint, '') END
+        CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END,
+        CASE WHEN $2 THEN pg_notify('aioelect.wanted.' || $1::bigint, '') END
     FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = $1
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())

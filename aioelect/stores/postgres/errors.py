@@ -21,11 +21,7 @@ _UNAVAILABLE = {
 _REJECTED = {
     "28": ("authentication", "correct the user and password in the DSN, or pg_hba.conf"),
     "3D000": ("configuration", "correct the DSN, or create the database"),
-    "42501": (
-        "permission",
-        "to create or upgrade the schema, run `store.ddl` as an administrator; "
-        "then grant the privileges that docs/stores/postgres.md lists",
-    ),
+    "42501": ("permission", "have an administrator run `store.ddl` and the grants in docs/stores/postgres.md"),
 }
 
 

@@ -5,8 +5,7 @@ than any request may wait, so that pool would never get a connection.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TypeVar
 
@@ -58,9 +57,13 @@ class Pool:
         """
 
         async def send() -> T:
-            with self._spare_if_overdue(timeout):
+            delay = self._overdue_after(timeout)
+            overdue = asyncio.get_running_loop().call_later(delay, self._open_spare, delay)
+            try:
                 async with asyncio.timeout(max(timeout, SILENCE_LIMIT)):
                     return await request(connection)
+            finally:
+                overdue.cancel()
 
         connection = await self._take(timeout)
         task = self._background.start(send())
@@ -98,25 +101,30 @@ class Pool:
         self._waiters[waiter] = None
         self._grow()
         try:
-            with self._spare_if_overdue(timeout):
-                return await waiter
+            delay = self._overdue_after(timeout)
+            while not waiter.done():
+                await asyncio.wait({waiter}, timeout=delay)
+                if not waiter.done():
+                    self._open_spare(delay)
+                    delay *= 2
         except asyncio.CancelledError:
-            if waiter.done() and not waiter.cancelled() and not waiter.exception():
+            if waiter.done() and not waiter.exception():
                 del self._busy[waiter.result()]
                 self._offer(waiter.result())
             raise
         finally:
             self._waiters.pop(waiter, None)
+        return waiter.result()
 
     def _offer(self, connection: asyncpg.Connection) -> None:
-        for waiter in self._waiters:
-            if not waiter.done():
-                del self._waiters[waiter]
-                self._busy[connection] = clock.now()
-                waiter.set_result(connection)
-                return
-        self._close_idle(before=clock.now() - _IDLE_LIMIT)
-        self._idle[connection] = clock.now()
+        if self._waiters:
+            waiter = next(iter(self._waiters))
+            del self._waiters[waiter]
+            self._busy[connection] = clock.now()
+            waiter.set_result(connection)
+        else:
+            self._close_idle(before=clock.now() - _IDLE_LIMIT)
+            self._idle[connection] = clock.now()
 
     def _on_request_done(self, connection: asyncpg.Connection, task: asyncio.Task[object]) -> None:
         sent_at = self._busy.pop(connection)
@@ -136,19 +144,13 @@ class Pool:
         while len(self._opening) < len(self._waiters) and self._count() < self._size:
             self._open()
 
-    @contextmanager
-    def _spare_if_overdue(self, timeout: float) -> Iterator[None]:
+    def _overdue_after(self, timeout: float) -> float:
         # A server that is known to be slow gets more time, so that not every request opens a connection.
-        delay = max(timeout / 4, min(1.5 * self.latency, timeout))
-        timer = asyncio.get_running_loop().call_later(delay, self._open_spare, delay)
-        try:
-            yield
-        finally:
-            timer.cancel()
+        return max(timeout / 4, min(1.5 * self.latency, timeout))
 
     def _open_spare(self, delay: float) -> None:
-        if self._closed or any(clock.now() - started_at < delay for started_at in self._opening.values()):
-            return
+        if self._closed or any(clock.now() - started_at < delay / 2 for started_at in self._opening.values()):
+            return  # a recent attempt may still succeed
         if len(self._opening) > 1:  # the oldest attempt may be slow but nearly done, so give up the newest
             self._opening.popitem()[0].cancel()
         elif self._idle and self._count() >= self._size + _SPARES:
@@ -179,8 +181,7 @@ class Pool:
 
     def _fail_waiters(self, error: BaseException) -> None:
         for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_exception(error)
+            waiter.set_exception(error)
         self._waiters.clear()
 
     def _close_idle(self, *, before: float) -> None:

@@ -34,8 +34,8 @@ _WRITE_RECORD = "SELECT {schema}.write_record($1, $2, $3, $4)"
 class PostgresStore:
     """Locks and records in PostgreSQL tables, directly or through PgBouncer. Needs the extra `postgres`.
 
-    Make one store and share it. It opens its own connections, three when it is quiet and nine under load, so locks never
-    wait for your queries. It creates or upgrades its schema at first use; see `ddl` to do that yourself.
+    Make one store and share it. It opens its own connections, three when it is quiet and nine under load, so locks
+    never wait for your queries. It creates or upgrades its schema at first use; see `ddl` to do that yourself.
 
     Args:
         dsn: a URL like "postgresql://user@host/database", with options as for libpq or SQLAlchemy. If it lists several
@@ -161,7 +161,7 @@ class _AnyPermit:
         self._permit = 0
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        answer = await self._store._acquire(claim, self._permits, queue=queue, timeout=timeout)
+        answer = await self._store._acquire(claim, self._permits, queue=queue, timeout=timeout)  # noqa: SLF001
         if isinstance(answer, Granted):
             self._permit = answer.permit
         return answer
@@ -170,10 +170,12 @@ class _AnyPermit:
         return await self._store.renew(claim._replace(name=permit_name(claim.name, self._permit)), timeout=timeout)
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        return await self._store._release(claim, self._permits, again=again, keep=keep, timeout=timeout)
+        return await self._store._release(  # noqa: SLF001
+            claim, self._permits, again=again, keep=keep, timeout=timeout
+        )
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
-        return self._store._wait(name, hint, waiter or "", semaphore=True)
+        return self._store._wait(name, hint, waiter or "", semaphore=True)  # noqa: SLF001
 
 
 class _Connections:

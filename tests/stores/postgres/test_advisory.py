@@ -1,4 +1,4 @@
-"""What is special about `AdvisoryStore`. See also test_contract.py and ../guarantees."""
+"""What is special about `AdvisoryStore`. See also ../test_contract.py and ../../guarantees."""
 
 import asyncio
 
@@ -32,7 +32,7 @@ def holders(url: str) -> list[int]:
 
 
 @pytest.mark.parametrize("shared", [1, 3])
-async def test_pgbouncer_is_refused(postgres: str, shared: int) -> None:
+async def test_pgbouncer_is_rejected(postgres: str, shared: int) -> None:
     with pgbouncer(postgres, shared) as url:
         tries = [Lease(AdvisoryStore(url), "a", ttl=LONG).acquire() for _ in range(3)]
         for outcome in await asyncio.gather(*tries, return_exceptions=True):
@@ -77,7 +77,7 @@ async def test_ends_without_renewal(postgres: str) -> None:
     assert not await store.renew(claim, timeout=TIMEOUT)
 
 
-async def test_cancelled_try_is_undone(shared_postgres: Postgres, postgres: str) -> None:
+async def test_cancelled_attempt_is_undone(shared_postgres: Postgres, postgres: str) -> None:
     async with Proxy(shared_postgres, raw=True) as proxy:
         proxy.reply(times=None).delay(0.1)
         taking = asyncio.create_task(
@@ -88,7 +88,7 @@ async def test_cancelled_try_is_undone(shared_postgres: Postgres, postgres: str)
         await eventually(lambda: taking.done() and not holders(postgres), TIMEOUT)
 
 
-async def test_tokens(postgres: str) -> None:
+async def test_tokens_come_only_from_a_token_source(postgres: str) -> None:
     store = AdvisoryStore(postgres)
     async with FencedLock(store, "a") as term:
         with pytest.raises(ConfigurationError, match="PostgresSequence"):
@@ -101,7 +101,7 @@ async def test_tokens(postgres: str) -> None:
         assert term.token == 7
 
 
-async def test_scope(shared_postgres: Postgres, postgres: str) -> None:
+async def test_locks_are_scoped_by_database_and_prefix(shared_postgres: Postgres, postgres: str) -> None:
     async with FencedLock(AdvisoryStore(postgres), "a", identity="pod-1"):
         with pytest.raises(NotAcquired, match="pod-1"):
             await Lease(AdvisoryStore(postgres), "a", ttl=LONG).acquire()
@@ -110,7 +110,7 @@ async def test_scope(shared_postgres: Postgres, postgres: str) -> None:
                 pass
 
 
-async def test_election(postgres: str) -> None:
+async def test_election_works_without_metadata(postgres: str) -> None:
     async with Elector(AdvisoryStore(postgres), "a", ttl=LONG, identity="pod-1") as elector:
         await elector.wait_elected()
         assert (leader := await elector.leader()) and leader.identity == "pod-1"

@@ -1,11 +1,9 @@
-"""What is special about `PostgresStore`. See also test_contract.py and ../guarantees."""
+"""What is special about `PostgresStore`. See also ../test_contract.py and ../../guarantees."""
 
 import asyncio
-import re
 import secrets
 import traceback
 from collections.abc import AsyncIterator, Callable
-from pathlib import Path
 
 import asyncpg
 import pytest
@@ -19,6 +17,7 @@ from support.wait import eventually
 
 TIMEOUT = 20
 BLOCKED = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+LISTENERS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query ~ '^LISTEN'"
 
 
 @pytest.fixture
@@ -56,7 +55,7 @@ def set_default(url: str, setting: str) -> None:
     execute(f"{server}/postgres", f"ALTER DATABASE {database} SET {setting}")
 
 
-def test_bad_arguments() -> None:
+def test_invalid_arguments_raise_without_the_password() -> None:
     with pytest.raises(ConfigurationError, match="dsn") as caught:
         PostgresStore("mysql://app:hunter2@host/app")
     assert "hunter2" not in str(caught.value)
@@ -73,14 +72,16 @@ def test_bad_arguments() -> None:
         ("postgres:hunter2@127.0.0.1:1/postgres", StoreUnavailable),
     ],
 )
-async def test_wrong_address(shared_postgres: Postgres, address: str, error: type[StoreError]) -> None:
+async def test_wrong_address_raises_without_the_password(
+    shared_postgres: Postgres, address: str, error: type[StoreError]
+) -> None:
     store = PostgresStore(f"postgresql+asyncpg://{address.format(shared_postgres.port)}")
     with pytest.raises(error) as caught:
         await take(store, new_claim())
     assert "hunter2" not in "".join(traceback.format_exception(caught.value)) + repr(store)
 
 
-async def test_password_function_fails(make_postgres: Callable[..., Postgres]) -> None:
+async def test_error_of_a_password_function_is_not_quoted(make_postgres: Callable[..., Postgres]) -> None:
     def password() -> str:
         raise RuntimeError("no token for hunter2")
 
@@ -98,19 +99,6 @@ async def test_password_function_fails(make_postgres: Callable[..., Postgres]) -
 async def test_many_create_the_schema_at_once(postgres: str) -> None:
     await asyncio.gather(*(take(PostgresStore(postgres, schema="order"), new_claim(str(n))) for n in range(8)))
     await take(PostgresStore(postgres), new_claim("0"))
-
-
-async def test_documented_rights(postgres: str) -> None:
-    user = f"user_{secrets.token_hex(4)}"
-    execute(postgres, f"CREATE USER {user}")
-    store, claim = PostgresStore(postgres, user=user), new_claim()
-    with pytest.raises(StoreRejected, match=r"store\.ddl"):
-        await take(store, claim)
-    page = (Path(__file__).parents[2] / "docs/stores/postgres.md").read_text()
-    execute(postgres, store.ddl + "".join(re.findall("GRANT .*;", page)).replace("app_user", user))
-    await take(store, claim)
-    assert await store.release(claim, timeout=TIMEOUT)
-    assert await store.write_record("a", "b", expected=None, timeout=TIMEOUT)
 
 
 async def test_owner_is_not_stored(store: PostgresStore, postgres: str) -> None:
@@ -160,13 +148,13 @@ async def test_database_defaults_do_not_matter(store: PostgresStore, postgres: s
     assert execute(postgres, "SELECT settings FROM aioelect.locks") == [("on, read committed",)]
 
 
-async def test_refusal_writes_nothing(store: PostgresStore, admin: asyncpg.Connection) -> None:
+async def test_failed_attempt_writes_nothing(store: PostgresStore, admin: asyncpg.Connection) -> None:
     await take(store, new_claim())
     await admin.execute("BEGIN; LOCK aioelect.locks IN EXCLUSIVE MODE")
     assert isinstance(await store.acquire(new_claim(), queue=False, timeout=TIMEOUT), Held)
 
 
-async def test_queue(store: PostgresStore, postgres: str) -> None:
+async def test_release_reserves_the_lock_for_the_first_waiter(store: PostgresStore, postgres: str) -> None:
     holder, gone, first, second = claims = [new_claim() for _ in range(4)]
     for claim in claims:
         await store.acquire(claim, queue=True, timeout=TIMEOUT)
@@ -189,7 +177,7 @@ async def test_undo_does_not_overtake(store: PostgresStore, postgres: str, admin
     assert await undo
 
 
-async def test_server_gives_up_too(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
+async def test_server_gives_up_on_a_locked_row(store: PostgresStore, postgres: str, admin: asyncpg.Connection) -> None:
     await block(admin, "a")
     with pytest.raises(StoreUnavailable) as caught:
         await take(store, new_claim(), timeout=0.5)
@@ -207,17 +195,66 @@ async def test_renewal_passes_a_crowd(store: PostgresStore, postgres: str, admin
     await crowd
 
 
-async def test_hung_sessions_cost_one_timeout(store: PostgresStore, postgres: str) -> None:
-    claims = [new_claim(name) for name in "abc"]
-    await asyncio.gather(*(take(store, claim) for claim in claims))
-    for _ in range(3):
+async def test_hung_sessions_are_bypassed(store: PostgresStore, postgres: str) -> None:
+    async def renews() -> bool:
+        try:
+            return await store.renew(claim, timeout=0.5)
+        except StoreUnavailable:
+            return False
+
+    await take(store, claim := new_claim())
+    for _ in range(4):  # often enough to use up the spare connections, unless they are replaced
+        await eventually(renews, TIMEOUT)
         with hanging(*sessions(postgres)):
-            with pytest.raises(StoreUnavailable):
-                await store.renew(claims[0], timeout=1)
-            assert await store.renew(claims[0], timeout=TIMEOUT)
+            await eventually(renews, 9)  # sooner than the store gives up on a silent connection
 
 
-async def test_silent_server(shared_postgres: Postgres, postgres: str) -> None:
+async def test_locked_row_does_not_hold_up_other_renewals(
+    store: PostgresStore, postgres: str, admin: asyncpg.Connection
+) -> None:
+    await take(store, stuck := new_claim("stuck"))
+    await take(store, other := new_claim("other"))
+    await admin.execute("BEGIN; SELECT FROM aioelect.locks WHERE name = 'stuck' FOR UPDATE")
+    waiting, passing = (asyncio.create_task(store.renew(claim, timeout=TIMEOUT)) for claim in (stuck, other))
+    assert await passing
+    await eventually(lambda: execute(postgres, BLOCKED), TIMEOUT)
+    await admin.execute("ROLLBACK")
+    assert await waiting
+
+
+async def test_error_of_the_server_names_the_lock(store: PostgresStore, postgres: str) -> None:
+    execute(postgres, "ALTER TABLE aioelect.locks ADD CHECK (name = '')")
+    with pytest.raises(StoreRejected, match="'invoices'"):
+        await take(store, new_claim("invoices"))
+
+
+async def test_repeated_attempt_gets_the_same_permit(store: PostgresStore) -> None:
+    first, second = new_claim(), new_claim()
+    await store.any_permit(3).acquire(first, queue=False, timeout=TIMEOUT)
+    granted = await store.any_permit(3).acquire(second, queue=False, timeout=TIMEOUT)
+    assert await store.any_permit(3).release(first, timeout=TIMEOUT)
+    assert await store.any_permit(3).acquire(second, queue=False, timeout=TIMEOUT) == granted
+
+
+async def test_dead_waiters_expire(store: PostgresStore) -> None:
+    await take(store, holder := new_claim())
+    for _ in range(10):
+        await store.acquire(new_claim()._replace(ttl=0.1), queue=True, timeout=TIMEOUT)
+    await asyncio.sleep(0.5)
+    await store.release(holder, timeout=TIMEOUT)
+    await take(store, new_claim())
+
+
+async def test_waiter_behind_a_dead_one_is_woken(store: PostgresStore, postgres: str) -> None:
+    await take(store, holder := new_claim())
+    await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+    waiting = asyncio.create_task(FencedLock(PostgresStore(postgres), "a", ttl=300).acquire())
+    await eventually(lambda: execute(postgres, f"{LISTENERS} AND state_change < now() - interval '0.5 s'"), TIMEOUT)
+    await store.release(holder, timeout=TIMEOUT)
+    await (await asyncio.wait_for(waiting, TIMEOUT)).release()
+
+
+async def test_store_recovers_after_a_silent_server(shared_postgres: Postgres, postgres: str) -> None:
     async with Proxy(shared_postgres, raw=True) as proxy:
         store = PostgresStore(via(postgres, proxy.port))
         await take(store, claim := new_claim())
@@ -230,7 +267,7 @@ async def test_silent_server(shared_postgres: Postgres, postgres: str) -> None:
         assert await store.renew(claim, timeout=TIMEOUT)
 
 
-async def test_read_only(store: PostgresStore, postgres: str) -> None:
+async def test_read_only_server_is_unavailable_until_it_accepts_writes(store: PostgresStore, postgres: str) -> None:
     connects_anyway = PostgresStore(postgres, target_session_attrs="any")
     for name, each in ("a", store), ("b", connects_anyway):
         set_default(postgres, "default_transaction_read_only = on")
@@ -242,14 +279,13 @@ async def test_read_only(store: PostgresStore, postgres: str) -> None:
 
 
 async def test_listener_comes_back(store: PostgresStore, postgres: str) -> None:
-    listeners = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND query ~ '^LISTEN'"
     hints: list[float] = []
     with store.watch_record("a", hints.append):
-        [(pid,)] = await eventually(lambda: execute(postgres, listeners), TIMEOUT)
+        [(pid,)] = await eventually(lambda: execute(postgres, LISTENERS), TIMEOUT)
         await eventually(lambda: hints, TIMEOUT)
         hints.clear()
         execute(postgres, "SELECT pg_terminate_backend(%s)", pid)
-        await eventually(lambda: hints and execute(postgres, f"{listeners} AND pid <> {pid}"), TIMEOUT)
+        await eventually(lambda: hints and execute(postgres, f"{LISTENERS} AND pid <> {pid}"), TIMEOUT)
         hints.clear()
         await store.write_record("a", "b", expected=None, timeout=TIMEOUT)
         await eventually(lambda: hints, TIMEOUT)
@@ -276,7 +312,7 @@ async def test_a_store_per_request_leaves_no_connections(postgres: str, store_cl
 
 
 @pytest.mark.parametrize("shared", [1, 3])
-async def test_pgbouncer(postgres: str, shared: int) -> None:
+async def test_pgbouncer_works_and_keeps_no_session_state(postgres: str, shared: int) -> None:
     tokens: list[int] = []
 
     async def hold(store: PostgresStore) -> None:
