@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import click
 
 from aioelect.cli.address import open_store
+from aioelect.stores import SqliteStore
 from aioelect.stores._urls import DEFAULT_PREFIX
 
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -18,7 +19,7 @@ store_option = click.option(
     metavar="URL",
     envvar="AIOELECT_STORE",
     default="redis://localhost",
-    help="The address of Redis, PostgreSQL, etcd or Kubernetes. If it has a password, set AIOELECT_STORE instead.",
+    help="The URL of the store. If it has a password, set AIOELECT_STORE instead.",
 )
 prefix_option = click.option(
     "--prefix", default=DEFAULT_PREFIX, help="The prefix of the keys; in PostgreSQL, the schema."
@@ -33,11 +34,16 @@ def duration(text: str) -> float:
     raise click.BadParameter(f"expected a duration such as 0.5, 15s, 2m, 1h or 1d, not {text!r}")
 
 
-def with_store(function: Callable[..., Awaitable[int | None]]) -> Callable[..., int | None]:
-    """Run an async command in an event loop, with the store of `--store` and `--prefix` as its first argument."""
+def with_store(function: Callable[..., Awaitable[int | None]], *, create: bool = False) -> Callable[..., int | None]:
+    """Run an async command in an event loop, with the store of `--store` and `--prefix` as its first argument.
+
+    Without `create`, a missing SQLite file is an error, since a wrong path would look like a store without locks.
+    """
 
     async def main(url: str, prefix: str, options: dict[str, object]) -> int | None:
         async with open_store(url, prefix) as store:
+            if not create and isinstance(store, SqliteStore) and not store.path.exists():
+                raise click.ClickException(f"{store.path} does not exist: check the path in the store's URL")
             return await function(store, **options)
 
     @store_option

@@ -43,6 +43,7 @@ __all__ = [
     "QuorumStore",
     "RecordStore",
     "RedisStore",
+    "SqliteStore",
     "Store",
     "from_url",
 ]
@@ -53,12 +54,14 @@ _EXTRAS = {
     "PostgresStore": "postgres",
     "EtcdStore": "etcd",
     "KubernetesStore": "kubernetes",
+    "SqliteStore": "sqlite",  # no extra, but Python can be built without sqlite3
 }
 
 if TYPE_CHECKING:
     from aioelect.stores.etcd import EtcdStore
     from aioelect.stores.kubernetes import KubernetesStore
     from aioelect.stores.postgres import AdvisoryStore, PostgresStore
+    from aioelect.stores.sqlite import SqliteStore
 else:
 
     def __getattr__(name: str) -> object:

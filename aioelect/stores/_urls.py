@@ -3,6 +3,7 @@
 import functools
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 from weakref import WeakValueDictionary
@@ -17,7 +18,7 @@ DEFAULT_PREFIX = "aioelect"
 
 _HOST = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(?::(\d+))?")
 
-_stores: WeakValueDictionary[tuple[str, str], Store] = WeakValueDictionary()
+_stores: WeakValueDictionary[tuple[str, str, Path | None], Store] = WeakValueDictionary()
 
 
 def from_url(url: str, *, prefix: str | None = None) -> Store:
@@ -41,18 +42,22 @@ def from_url(url: str, *, prefix: str | None = None) -> Store:
     """
     if not isinstance(url, str):
         raise _invalid(f"must be a URL in a str, not a {type(url).__name__}")
-    return _shared_store(url, DEFAULT_PREFIX if prefix is None else validation.name("prefix", prefix))
+    prefix = DEFAULT_PREFIX if prefix is None else validation.name("prefix", prefix)
+    # A relative SQLite path names another file once the working directory has changed.
+    directory = Path.cwd() if re.match("sqlite:///[^/]", url) else None
+    return _shared_store(url, prefix, directory)
 
 
 def stores_at(url: str) -> list[Store]:
     """Return the stores that exist for a URL, one for each prefix."""
-    return [store for (known_url, _), store in _stores.copy().items() if known_url == url]
+    return [store for (known_url, *_), store in _stores.copy().items() if known_url == url]
 
 
 # The cache keeps recent stores alive, so that a lock that is created for each web request reuses the connections.
 @functools.lru_cache(maxsize=32)
-def _shared_store(url: str, prefix: str) -> Store:
-    return _stores.get((url, prefix)) or _stores.setdefault((url, prefix), _new_store(url, prefix))
+def _shared_store(url: str, prefix: str, directory: Path | None) -> Store:
+    key = url, prefix, directory
+    return _stores.get(key) or _stores.setdefault(key, _new_store(url, prefix))
 
 
 def _new_store(url: str, prefix: str) -> Store:
@@ -72,6 +77,17 @@ def _new_store(url: str, prefix: str) -> Store:
 
 def _redis(url: str, prefix: str) -> Store:
     return RedisStore(redis_url.client_from_url(url), prefix=prefix)
+
+
+def _sqlite(url: str, prefix: str) -> Store:
+    from aioelect.stores.sqlite import SqliteStore
+
+    if prefix != DEFAULT_PREFIX:
+        raise validation.invalid_argument("prefix", prefix, "no prefix on SQLite; use another file instead")
+    found = re.fullmatch(r"sqlite:///([^?]+)", url)
+    if not found:
+        raise _invalid("is not a valid URL: expected sqlite:///RELATIVE/PATH or sqlite:////ABSOLUTE/PATH")
+    return SqliteStore(found[1])
 
 
 def _postgres(url: str, prefix: str) -> Store:
@@ -102,6 +118,7 @@ def _kubernetes(url: str, prefix: str) -> Store:
 # Each function is named after the extra that it needs, and imports its store only when it is called.
 _SCHEMES: dict[str, Callable[[str, str], Store]] = {
     **dict.fromkeys(redis_url.SCHEMES, _redis),
+    "sqlite": _sqlite,
     "postgresql": _postgres,
     "postgres": _postgres,
     "etcd": _etcd,

@@ -18,7 +18,7 @@ TIMEOUT = 10
 LONG = 30  # a ttl that no test waits for
 SHORT = 2
 
-WITH_RECORDS = ["memory", "redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
+WITH_RECORDS = ["memory", "sqlite", "redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
 
@@ -26,7 +26,7 @@ NewStore = Callable[[], Store]
 
 
 def on(kinds: list[str]) -> pytest.MarkDecorator:
-    quick = ("memory", "redis")
+    quick = ("memory", "sqlite", "redis")
     return pytest.mark.parametrize(
         "kind", [k if k in quick else pytest.param(k, marks=pytest.mark.full) for k in kinds]
     )
@@ -40,6 +40,9 @@ def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
         case "memory":
             memory = stores.MemoryStore()
             return lambda: Faults(memory)
+        case "sqlite":
+            path = fixture("tmp_path") / "locks.db"
+            return lambda: stores.SqliteStore(path)
         case "postgres" | "advisory":
             url = fixture("postgres")
             return lambda: stores.PostgresStore(url) if kind == "postgres" else stores.AdvisoryStore(url)

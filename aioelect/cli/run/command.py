@@ -36,7 +36,7 @@ from aioelect.stores import Store
     help="The exit code if others had the lock for the whole wait.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Log what happens on stderr.")
-@with_store
+@partial(with_store, create=True)
 async def run(
     store: Store,
     name: str,

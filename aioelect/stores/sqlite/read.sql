@@ -1,0 +1,31 @@
+-- Answers a batch of reads with a JSON array. `batch` has one row for each `Request`.
+SELECT json_group_array(json(CASE action
+    WHEN 'read_record' THEN json_quote((SELECT value FROM records WHERE name = batch.name))
+
+    WHEN 'holder' THEN (
+        SELECT json_array(identity, token, expires, metadata) FROM locks
+        WHERE name = batch.name AND permit = batch.low AND expires > :now
+    )
+
+    WHEN 'names' THEN (
+        SELECT json_group_array(CASE permit WHEN -1 THEN name ELSE name || '#' || permit END) FROM locks
+        WHERE expires > :now
+    )
+
+    -- A value that changes with each grant and release, but not with a renewal.
+    WHEN 'terms' THEN (
+        SELECT json_group_array(json_array(token, released)) FROM locks
+        WHERE name = batch.name AND permit BETWEEN batch.low AND batch.high
+    )
+
+    -- The time from which a waiter can succeed: 0 if a permit is available to it, and otherwise the next expiry.
+    WHEN 'next_chance' THEN (
+        SELECT CASE WHEN count(*) < batch.high - batch.low + 1 THEN 0 ELSE min(expires) END FROM (
+            SELECT expires FROM locks WHERE name = batch.name AND permit BETWEEN batch.low AND batch.high
+            UNION ALL
+            SELECT expires FROM waiters
+            WHERE (name, low, high) = (batch.name, batch.low, batch.high) AND reserved AND waiter != batch.waiter
+        )
+    )
+END))
+FROM batch

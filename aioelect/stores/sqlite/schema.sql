@@ -1,0 +1,34 @@
+-- The tables of SqliteStore. Times are seconds on the machine's monotonic clock.
+
+-- The lock "stock" has permit -1. Permit 2 of the semaphore "api" is the same row as the lock "api#2".
+CREATE TABLE IF NOT EXISTS locks (
+    name     TEXT NOT NULL,
+    permit   INTEGER NOT NULL,
+    owner    TEXT NOT NULL,
+    identity TEXT NOT NULL,
+    metadata TEXT,
+    token    INTEGER NOT NULL,
+    ttl      REAL NOT NULL,
+    expires  REAL NOT NULL,
+    released INTEGER NOT NULL DEFAULT 0,  -- the holder has finished, and the row remains for `min_hold`
+    PRIMARY KEY (name, permit)
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS locks_by_expiry ON locks (expires);
+
+-- Each waiter wants any one of the permits from `low` to `high`. The queue affects only the order, never safety.
+CREATE TABLE IF NOT EXISTS waiters (
+    position INTEGER PRIMARY KEY,
+    name     TEXT NOT NULL,
+    low      INTEGER NOT NULL,
+    high     INTEGER NOT NULL,
+    waiter   TEXT NOT NULL,
+    expires  REAL NOT NULL,
+    reserved INTEGER NOT NULL DEFAULT 0,  -- a free permit is set aside for this waiter until it expires
+    UNIQUE (name, low, high, waiter)
+);
+CREATE INDEX IF NOT EXISTS waiters_by_expiry ON waiters (expires);
+
+-- One row for all names, so that tokens outlive the rows of their locks.
+CREATE TABLE IF NOT EXISTS last_token (id INTEGER PRIMARY KEY, token INTEGER NOT NULL);
+
+CREATE TABLE IF NOT EXISTS records (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
