@@ -2,6 +2,7 @@
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,17 @@ async def test_sentinel(shell: Shell, sentinel: SentinelGroup, name: str) -> Non
 
 async def test_cluster(shell: Shell, shared_cluster: Cluster, name: str) -> None:
     await check_commands(shell, f"redis+cluster://127.0.0.1:{shared_cluster.nodes[0].port}", name)
+
+
+@pytest.mark.full
+async def test_commands_work_on_sqlite(shell: Shell, name: str) -> None:
+    await check_commands(shell, "sqlite:///locks.db", name)
+
+
+async def test_inspection_reports_a_missing_sqlite_file(shell: Shell, tmp_path: Path) -> None:
+    command = await shell.call("ls", "--store=sqlite:///locks.db", code=1)
+    assert f"{tmp_path}/locks.db does not exist" in command.err
+    assert not (tmp_path / "locks.db").exists()
 
 
 async def test_postgres(shell: Shell, postgres: str, name: str) -> None:

@@ -107,9 +107,10 @@ def test_ttl_is_checked_against_the_limits_of_the_store() -> None:
         FencedLock("etcd://localhost", "stock", ttl=0.5)
 
 
-def test_prefix_is_rejected_by_a_store_that_has_none() -> None:
-    with pytest.raises(ConfigurationError, match="another namespace"):
-        from_url("kubernetes://", prefix="shop")
+@pytest.mark.parametrize("url", ["kubernetes://", "sqlite:///locks.db"])
+def test_prefix_is_rejected_by_a_store_that_has_none(url: str) -> None:
+    with pytest.raises(ConfigurationError, match=r"use another \w+ instead"):
+        from_url(url, prefix="shop")
 
 
 @pytest.mark.parametrize(
@@ -124,6 +125,9 @@ def test_prefix_is_rejected_by_a_store_that_has_none() -> None:
         ("redis+cluster://:secret@host:6379/1", "cluster"),
         ("etcd://host?password=secret", "USER:PASSWORD@"),
         ("etcd://me:secret", "USER:PASSWORD@"),
+        ("sqlite://locks.db", "sqlite:////ABSOLUTE/PATH"),
+        ("sqlite:///locks.db?password=secret", "sqlite:////ABSOLUTE/PATH"),
+        ("sqlite:///:memory:", "the path of a file"),
         ("kubernetes://me:secret@host", "NAMESPACE"),
     ],
 )

@@ -209,9 +209,8 @@ def _translate(error: Exception, path: Path) -> StoreError:
         advice = "pass the path of a file in an existing directory; in a URL, an absolute path follows four slashes"
         return StoreRejected(f"{problem}: {advice}", reason="configuration")
     if not all(os.access(needed, os.R_OK | os.W_OK) for needed in (path, path.parent) if os.access(needed, os.F_OK)):
-        return StoreRejected(
-            f"{problem}: give this user write access to the file and its directory", reason="permission"
-        )
+        advice = "give this user write access to the file and its directory"
+        return StoreRejected(f"{problem}: {advice}", reason="permission")
     if _code(error) in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
         advice = "check the path; if the file is damaged, stop all instances and delete it"
         return StoreRejected(f"{problem}: {advice}", reason="configuration")

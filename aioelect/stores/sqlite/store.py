@@ -11,6 +11,7 @@ from typing import Any
 from aioelect._core.store import Claim, Granted, Held, Hint, Holder, Locking
 from aioelect._util import clock, validation
 from aioelect._util.log import logger
+from aioelect._util.passwords import masked
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.sqlite.database import Request, Write
 from aioelect.stores.sqlite.worker import Worker
@@ -87,8 +88,7 @@ class SqliteStore(_Locks):
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        if not isinstance(path, (str, os.PathLike)) or not re.fullmatch(r"(?!:memory:|sqlite:)[^\0]+", str(path)):
-            raise validation.invalid_argument("path", path, "the path of a file, such as '/var/lib/shop/locks.db'")
+        _check_path(path)
         self._path = Path(path).absolute()
         if not Path(path).is_absolute():
             logger.info("the SQLite store %s is at %s; all instances must use this file", path, self._path)
@@ -127,6 +127,12 @@ class SqliteStore(_Locks):
 
     def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
         return self._watch(Request("read_record", name), hint)
+
+
+def _check_path(path: object) -> None:
+    if not isinstance(path, (str, os.PathLike)) or not re.fullmatch(r"(?!:memory:|[\w+]+://)[^\0]+", str(path)):
+        expected = "the path of a file, such as '/var/lib/shop/locks.db'"
+        raise validation.invalid_argument("path", masked(str(path)), expected)
 
 
 def _remaining(expires: float) -> float:

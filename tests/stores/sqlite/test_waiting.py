@@ -1,0 +1,166 @@
+"""The queue of waiters, and bursts. Each store object stands for one process."""
+
+import asyncio
+import secrets
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aioelect import FencedLock, Lease, Semaphore
+from aioelect.stores import Claim, Granted, Held, Locking, SqliteStore
+from support.wait import eventually
+
+TIMEOUT = 30
+LONG = 600  # a ttl that no test waits for
+
+
+class CountingStore(SqliteStore):
+    """Counts the acquisitions that it is asked for, on locks and on semaphores."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.answers: Counter[type] = Counter()
+        self._count(self)
+
+    def any_permit(self, permits: int) -> Locking:
+        return self._count(super().any_permit(permits))
+
+    def _count(self, locking: Any) -> Any:
+        acquire = locking.acquire
+
+        async def counted(claim: Claim, **options: Any) -> object:
+            answer = await acquire(claim, **options)
+            self.answers[type(answer)] += 1
+            return answer
+
+        locking.acquire = counted
+        return locking
+
+
+def new_claim(ttl: float = LONG, name: str = "stock") -> Claim:
+    return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+
+
+def commits(path: Path) -> int:
+    """Read the file change counter of SQLite's header. Closing the file drops our locks, so the store must be idle."""
+    return int.from_bytes(path.read_bytes()[24:28])
+
+
+@pytest.mark.full  # a waiter that is stalled for half a second loses its turn, so this needs a machine that isn't swamped
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+async def test_waiters_are_served_in_order(path: Path, kind: str) -> None:
+    served = []
+
+    def new_lock(store: SqliteStore) -> FencedLock | Semaphore:
+        return FencedLock(store, "a", ttl=LONG) if kind == "lock" else Semaphore(store, "a", permits=1, ttl=LONG)
+
+    async def wait(store: SqliteStore) -> None:
+        async with new_lock(store):
+            served.append(store)
+
+    stores = [CountingStore(path) for _ in range(6)]
+    async with asyncio.TaskGroup() as group, new_lock(SqliteStore(path)):
+        for store in stores:
+            group.create_task(wait(store))
+            await eventually(store.answers.total, TIMEOUT)
+    assert served == list(stores)
+    assert [store.answers for store in stores] == [{Held: 1, Granted: 1}] * 6
+
+
+async def test_released_lock_is_reserved_for_the_first_waiter(store: SqliteStore) -> None:
+    holder, first, second = new_claim(), new_claim(), new_claim()
+    for claim in holder, first, second:
+        await store.acquire(claim, queue=True, timeout=TIMEOUT)
+    _, *answers = await asyncio.gather(
+        store.release(holder, timeout=TIMEOUT),
+        store.acquire(new_claim(), queue=False, timeout=TIMEOUT),
+        store.acquire(second, queue=True, timeout=TIMEOUT),
+        store.acquire(first, queue=True, timeout=TIMEOUT),
+    )
+    assert [type(answer) for answer in answers] == [Held, Held, Granted]
+
+
+async def test_waiter_that_has_just_died_is_passed_over(store: SqliteStore, path: Path) -> None:
+    waiting = CountingStore(path)
+    async with FencedLock(store, "stock", ttl=LONG):
+        await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+        acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG, wait=TIMEOUT).acquire())
+        await eventually(waiting.answers.total, TIMEOUT)
+    await (await asyncio.wait_for(acquiring, TIMEOUT / 2)).release()
+
+
+async def test_dead_waiters_expire(store: SqliteStore) -> None:
+    async with FencedLock(store, "stock"):
+        await asyncio.gather(*(store.acquire(new_claim(0.1), queue=True, timeout=TIMEOUT) for _ in range(10)))
+        await asyncio.sleep(1.2)
+    async with FencedLock(store, "stock", wait=0):
+        pass
+
+
+async def test_waiter_is_woken_when_min_hold_ends(store: SqliteStore, path: Path) -> None:
+    waiting = CountingStore(path)
+    async with FencedLock(store, "stock", ttl=LONG, min_hold=0.5):
+        acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG).acquire())
+        await eventually(waiting.answers.total, TIMEOUT)
+    await (await asyncio.wait_for(acquiring, TIMEOUT)).release()
+
+
+async def test_renewals_and_other_names_wake_no_watcher(store: SqliteStore, path: Path) -> None:
+    hints: list[float] = []
+    other = SqliteStore(path)
+    async with FencedLock(other, "stock") as term:
+        with store.watch("stock", hints.append), store.watch("stock", hints.append, waiter="a" * 16):
+            await eventually(lambda: hints, TIMEOUT)
+            await term.renew()
+            async with FencedLock(other, "orders"):
+                for _ in range(2):  # the store polls after each request
+                    await store.holder("stock", timeout=TIMEOUT)
+            assert len(hints) == 1
+
+
+async def test_permit_is_the_lock_with_its_number(store: SqliteStore) -> None:
+    async with FencedLock(store, "api#0"), Semaphore(store, "api", permits=2) as term, FencedLock(store, "api#01"):
+        assert term.permit == 1
+        assert await Lease(store, "api#1").try_acquire() is None
+        assert sorted(await store.names(timeout=TIMEOUT)) == ["api#0", "api#01", "api#1"]
+
+
+async def test_semaphore_needs_few_requests_per_term(path: Path) -> None:
+    stores = [CountingStore(path) for _ in range(3)]
+    held: set[int] = set()
+
+    async def work(store: SqliteStore) -> None:
+        for _ in range(3):
+            async with Semaphore(store, "api", permits=20, ttl=LONG) as term:
+                assert term.permit in set(range(20)) - held
+                held.add(term.permit)
+                await asyncio.sleep(0.01)
+                held.remove(term.permit)
+
+    await asyncio.gather(*map(work, stores * 20))
+    assert sum(store.answers.total() for store in stores) < 5 * 180
+
+
+async def test_renewal_shares_a_commit_with_the_crowd_ahead_of_it(store: SqliteStore, path: Path) -> None:
+    holder = new_claim()
+    await store.acquire(holder, queue=False, timeout=TIMEOUT)
+    before = commits(path)
+    crowd = [store.acquire(new_claim(name=str(number)), queue=False, timeout=TIMEOUT) for number in range(256)]
+    *_, renewed = await asyncio.gather(*crowd, store.renew(holder, timeout=TIMEOUT))
+    assert renewed
+    assert commits(path) - before < 64  # usually two
+
+
+@pytest.mark.full
+@pytest.mark.timeout(180)
+async def test_burst_loses_no_lock(store: SqliteStore, path: Path) -> None:
+    async def use(number: int) -> None:
+        async with FencedLock(store, f"order:{number}", wait=150):
+            pass
+
+    async with FencedLock(store, "ours") as ours, FencedLock(SqliteStore(path), "theirs") as theirs:
+        await asyncio.gather(*map(use, range(10_000)))
+        await ours.renew()
+        await theirs.renew()
