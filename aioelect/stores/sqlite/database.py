@@ -205,12 +205,13 @@ def _code(error: Exception) -> int:
 
 def _translate(error: Exception, path: Path) -> StoreError:
     problem = f"can't use {path} ({error})"
+    existing = filter(os.path.exists, (path, path.parent))
+    if isinstance(error, PermissionError) or not all(os.access(needed, os.R_OK | os.W_OK) for needed in existing):
+        advice = "give this user write access to the file and its directory"
+        return StoreRejected(f"{problem}: {advice}", reason="permission")
     if not os.path.isdir(path.parent) or os.path.isdir(path):  # noqa: PTH112 - unlike pathlib, these never raise
         advice = "pass the path of a file in an existing directory; in a URL, an absolute path follows four slashes"
         return StoreRejected(f"{problem}: {advice}", reason="configuration")
-    if not all(os.access(needed, os.R_OK | os.W_OK) for needed in (path, path.parent) if os.access(needed, os.F_OK)):
-        advice = "give this user write access to the file and its directory"
-        return StoreRejected(f"{problem}: {advice}", reason="permission")
     if _code(error) in (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT):
         advice = "check the path; if the file is damaged, stop all instances and delete it"
         return StoreRejected(f"{problem}: {advice}", reason="configuration")

@@ -181,4 +181,6 @@ async def test_dropped_stores_close_the_file(path: Path) -> None:
     for _ in range(5):
         async with FencedLock(SqliteStore(path), "stock"):
             pass
-    await eventually(lambda: path not in [Path(os.path.realpath(fd)) for fd in Path("/proc/self/fd").iterdir()], TIMEOUT)
+    await eventually(
+        lambda: path not in [Path(os.path.realpath(fd)) for fd in Path("/proc/self/fd").iterdir()], TIMEOUT
+    )
