@@ -40,6 +40,7 @@ nav:
       - docs/guides/migrating.md
   - Stores:
       - docs/stores/index.md
+      - docs/stores/sqlite.md
       - docs/stores/redis.md
       - docs/stores/quorum.md
       - docs/stores/postgres.md

@@ -18,7 +18,18 @@ TIMEOUT = 10
 LONG = 30  # a ttl that no test waits for
 SHORT = 2
 
-WITH_RECORDS = ["memory", "sqlite", "redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster", "postgres", "etcd", "kubernetes"]
+WITH_RECORDS = [
+    "memory",
+    "sqlite",
+    "redis",
+    *REDIS_VERSIONS,
+    "kvrocks",
+    "sentinel",
+    "cluster",
+    "postgres",
+    "etcd",
+    "kubernetes",
+]
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
 

@@ -3,20 +3,26 @@
 import asyncio
 import secrets
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 from redis.asyncio import Redis
 
 from aioelect import FencedLock, LeaseLost, Semaphore
-from aioelect.stores import Claim, ForceReleaseStore, Granted, MemoryStore, RedisStore
+from aioelect.stores import Claim, ForceReleaseStore, Granted, MemoryStore, RedisStore, SqliteStore
 
 TIMEOUT = 10
 LONG = 600  # a ttl that no test waits for
 
 
-@pytest.fixture(params=["memory", "redis"])
-async def store(request: pytest.FixtureRequest, redis: Redis) -> AsyncIterator[ForceReleaseStore]:
-    store = MemoryStore() if request.param == "memory" else RedisStore(redis)
+@pytest.fixture(params=["memory", "sqlite", "redis"])
+async def store(request: pytest.FixtureRequest, redis: Redis, tmp_path: Path) -> AsyncIterator[ForceReleaseStore]:
+    stores: dict[str, ForceReleaseStore] = {
+        "memory": MemoryStore(),
+        "sqlite": SqliteStore(tmp_path / "locks.db"),
+        "redis": RedisStore(redis),
+    }
+    store = stores[request.param]
     yield store
     await store.aclose()
 

@@ -21,7 +21,7 @@ from aioelect._util import clock
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
 _APPLICATION_ID = int.from_bytes(b"aioe")
-_OLDEST_SQLITE = 3, 31
+_OLDEST_SQLITE = 3, 26
 
 # SQLite's wait for a lock can't be cancelled, and polls less often the longer it lasts. So we wait briefly and repeat.
 _BUSY_TIMEOUT = 0.02
@@ -33,7 +33,7 @@ if hasattr(os, "register_at_fork"):  # not on Windows
         before=_fork_guard.acquire, after_in_parent=_fork_guard.release, after_in_child=_fork_guard.release
     )
 
-Write = Literal["acquire", "renew", "release", "write_record"]
+Write = Literal["acquire", "renew", "release", "force_release", "write_record"]
 Read = Literal["holder", "names", "read_record", "terms", "next_chance"]
 
 
@@ -52,6 +52,7 @@ class Request(NamedTuple):
     queue: bool = False
     again: bool = False
     keep: float = 0.0
+    token: int | None = None
     value: str | None = None
     expected: str | None = None
 
@@ -146,7 +147,7 @@ class Database:
 def _connect(path: Path | None) -> sqlite3.Connection:
     """Open an existing file, or an empty database in memory that stands in for a missing file."""
     if sqlite3.sqlite_version_info < _OLDEST_SQLITE:
-        message = f"SqliteStore needs SQLite 3.31 or later, but this Python uses {sqlite3.sqlite_version}"
+        message = f"SqliteStore needs SQLite 3.26 or later, but this Python uses {sqlite3.sqlite_version}"
         raise StoreRejected(message, reason="configuration")
     uri = f"{path.as_uri()}?mode=rw" if path else "file::memory:"
     # After a fork, the child's garbage collector closes the connection from another thread.

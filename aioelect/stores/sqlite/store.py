@@ -118,6 +118,9 @@ class SqliteStore(_Locks):
     async def names(self, *, timeout: float) -> Sequence[str]:
         return list(await self._call(Request("names"), timeout))
 
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        return bool(await self._call(Request("force_release", *self._rows(name), token=token), timeout))
+
     async def read_record(self, name: str, *, timeout: float) -> str | None:
         value: str | None = await self._call(Request("read_record", name), timeout)
         return value

@@ -5,7 +5,7 @@ CREATE TEMP TABLE requests (
     id INTEGER PRIMARY KEY,
     -- The fields of `Request`.
     action, name TEXT, low INTEGER, high INTEGER, waiter TEXT, owner TEXT, ttl, identity, metadata,
-    queue, again, keep, value, expected,
+    queue, again, keep, token, value, expected,
     now, microseconds,  -- the monotonic clock and the wall clock
     reply  -- JSON
 );
@@ -101,6 +101,12 @@ CREATE TEMP TRIGGER release AFTER INSERT ON requests WHEN NEW.action = 'release'
     WHERE NEW.again AND NEW.keep = 0 AND (SELECT reply FROM requests WHERE id = NEW.id);
 
     INSERT INTO reserve VALUES (NEW.id, NEW.high - NEW.low + 1, NEW.now);
+END;
+
+-- Replies 1 if the holder had the token. Waiters see in their next poll that the lock is free.
+CREATE TEMP TRIGGER force_release AFTER INSERT ON requests WHEN NEW.action = 'force_release' BEGIN
+    DELETE FROM locks WHERE name = NEW.name AND permit = NEW.low AND token = NEW.token;
+    UPDATE requests SET reply = changes() WHERE id = NEW.id;
 END;
 
 -- Replies 1 if the record was written.

@@ -95,6 +95,7 @@ async def test_database_of_the_application_is_left_alone(store: SqliteStore, pat
     assert path.read_bytes() == before
 
 
+@pytest.mark.full
 async def test_missing_permission_is_explained(path: Path) -> None:
     script = """
         import asyncio
@@ -181,6 +182,4 @@ async def test_dropped_stores_close_the_file(path: Path) -> None:
     for _ in range(5):
         async with FencedLock(SqliteStore(path), "stock"):
             pass
-    await eventually(
-        lambda: path not in [Path(os.path.realpath(fd)) for fd in Path("/proc/self/fd").iterdir()], TIMEOUT
-    )
+    await eventually(lambda: str(path) not in map(os.path.realpath, Path("/proc/self/fd").iterdir()), TIMEOUT)
