@@ -4,6 +4,7 @@ import _thread
 import asyncio
 import copy
 import math
+import os
 import queue
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -18,6 +19,7 @@ from aioelect.stores.sqlite.database import Busy, Database, Request, Write
 
 _WRITES = get_args(Write)
 _SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
+_IDLE_CHECK = 5.0  # how often an idle thread checks whether its loop was closed without a shutdown
 _CLOSE_TIMEOUT = 1.0
 _UNKNOWN = object()
 
@@ -94,10 +96,13 @@ class Worker:
         await asyncio.wait({self._stopped}, timeout=_CLOSE_TIMEOUT)
 
     def _run(self) -> None:
+        pid = os.getpid()
         pending: list[_Call] = []
         try:
             while not self._loop.is_closed() and (pending or not self._stopping or not self._inbox.empty()):
                 pending += self._receive(_SHORTEST_POLL if pending else self._poll_interval())
+                if os.getpid() != pid:  # under gevent, this thread is a greenlet, which survives a fork
+                    break
                 writes = [call for call in pending if call.request.action in _WRITES]
                 reads = [call for call in pending if call.request.action not in _WRITES]
                 pending = self._attempt(self._database.write, writes) + self._attempt(self._database.read, reads)
@@ -106,7 +111,7 @@ class Worker:
             self._database.close()
             self._in_loop(self._stopped.set_result, None)
 
-    def _receive(self, timeout: float | None) -> list[_Call]:
+    def _receive(self, timeout: float) -> list[_Call]:
         received = []
         with suppress(queue.Empty):
             received.append(self._inbox.get(timeout=timeout))
@@ -126,10 +131,10 @@ class Worker:
                 self._in_loop(_fail, calls, error)
         return []
 
-    def _poll_interval(self) -> float | None:
+    def _poll_interval(self) -> float:
         """Poll often just after a change, since the next tends to follow soon, and rarely while the file is idle."""
         if not self._watches:
-            return None
+            return _IDLE_CHECK
         return min(max((clock.now() - self._changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL)
 
     def _poll(self) -> None:

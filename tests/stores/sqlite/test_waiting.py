@@ -27,9 +27,11 @@ class CountingStore(SqliteStore):
         self._count(self)
 
     def any_permit(self, permits: int) -> Locking:
-        return self._count(super().any_permit(permits))
+        locking = super().any_permit(permits)
+        self._count(locking)
+        return locking
 
-    def _count(self, locking: Any) -> Any:
+    def _count(self, locking: Any) -> None:
         acquire = locking.acquire
 
         async def counted(claim: Claim, **options: Any) -> object:
@@ -38,7 +40,6 @@ class CountingStore(SqliteStore):
             return answer
 
         locking.acquire = counted
-        return locking
 
 
 def new_claim(ttl: float = LONG, name: str = "stock") -> Claim:
