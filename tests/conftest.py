@@ -17,6 +17,7 @@ from redis.asyncio import Redis
 
 from support import soak
 from support.commands import Shell
+from support.consul import Consul
 from support.etcd import Etcd
 from support.kubernetes import ApiServer, Kubernetes
 from support.kvrocks import Kvrocks
@@ -26,10 +27,12 @@ from support.proxy import Proxy
 from support.servers import Server, find_binary
 from support.tls import Certificates, make_certificates
 from support.topologies import Cluster, SentinelGroup, start_replica_of
+from support.zookeeper import ZooKeeper
 
 # A test that uses one of these, directly or through another fixture, runs only in `make test-all`.
 FULL_FIXTURES = {
     "cluster",
+    "consul",
     "kubernetes",
     "kvrocks",
     "make_etcd",
@@ -40,6 +43,7 @@ FULL_FIXTURES = {
     "shared_etcd",
     "shared_postgres",
     "shared_sentinel",
+    "zookeeper",
 }
 
 hypothesis.settings.register_profile(
@@ -258,6 +262,20 @@ def own_kubernetes() -> Iterator[Kubernetes]:
     """A namespace on an API server that the test may kill."""
     with ApiServer() as server:
         yield Kubernetes(server)
+
+
+@pytest.fixture(scope="session")
+def zookeeper() -> Iterator[ZooKeeper]:
+    """A shared ZooKeeper server. It is not emptied, so use `name` as the store's prefix."""
+    with ZooKeeper() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def consul() -> Iterator[Consul]:
+    """A shared Consul server. It is not emptied, so use `name` as the store's prefix."""
+    with Consul() as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

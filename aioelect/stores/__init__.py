@@ -27,6 +27,7 @@ __all__ = [
     "AdvisoryStore",
     "BoundedStore",
     "Claim",
+    "ConsulStore",
     "EtcdStore",
     "ForceReleaseStore",
     "Granted",
@@ -45,6 +46,7 @@ __all__ = [
     "RedisStore",
     "SqliteStore",
     "Store",
+    "ZooKeeperStore",
     "from_url",
 ]
 
@@ -55,13 +57,17 @@ _EXTRAS = {
     "EtcdStore": "etcd",
     "KubernetesStore": "kubernetes",
     "SqliteStore": "sqlite",  # no extra, but Python can be built without sqlite3
+    "ZooKeeperStore": "zookeeper",
+    "ConsulStore": "consul",
 }
 
 if TYPE_CHECKING:
+    from aioelect.stores.consul import ConsulStore
     from aioelect.stores.etcd import EtcdStore
     from aioelect.stores.kubernetes import KubernetesStore
     from aioelect.stores.postgres import AdvisoryStore, PostgresStore
     from aioelect.stores.sqlite import SqliteStore
+    from aioelect.stores.zookeeper import ZooKeeperStore
 else:
 
     def __getattr__(name: str) -> object:

@@ -2,6 +2,7 @@
 
 import functools
 import re
+import ssl
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -115,6 +116,26 @@ def _kubernetes(url: str, prefix: str) -> Store:
     return KubernetesStore(namespace=found[1] or None)
 
 
+def _zookeeper(url: str, prefix: str) -> Store:
+    from aioelect.stores.zookeeper import ZooKeeperStore
+
+    tls = url.startswith("zookeepers:")
+    servers = _parse_servers(url, default_port=2281 if tls else 2181)
+    context = ssl.create_default_context() if tls else None
+    return ZooKeeperStore(servers.addresses, user=servers.user, password=servers.password, tls=context, prefix=prefix)
+
+
+def _consul(url: str, prefix: str) -> Store:
+    from aioelect.stores.consul import ConsulStore
+
+    tls = url.startswith("consuls:")
+    servers = _parse_servers(url, default_port=8501 if tls else 8500, login_form=":TOKEN")
+    if servers.user:  # other programs would show a user name in their logs
+        raise _invalid("has a user name: write the ACL token as the password, like consul://:TOKEN@HOST")
+    urls = [f"{'https' if tls else 'http'}://{address}" for address in servers.addresses]
+    return ConsulStore(urls, token=servers.password, prefix=prefix)
+
+
 # Each function is named after the extra that it needs, and imports its store only when it is called.
 _SCHEMES: dict[str, Callable[[str, str], Store]] = {
     **dict.fromkeys(redis_url.SCHEMES, _redis),
@@ -124,6 +145,10 @@ _SCHEMES: dict[str, Callable[[str, str], Store]] = {
     "etcd": _etcd,
     "etcds": _etcd,
     "kubernetes": _kubernetes,
+    "zookeeper": _zookeeper,
+    "zookeepers": _zookeeper,
+    "consul": _consul,
+    "consuls": _consul,
 }
 
 
@@ -133,7 +158,7 @@ class _Servers(NamedTuple):
     password: str | None
 
 
-def _parse_servers(url: str, *, default_port: int) -> _Servers:
+def _parse_servers(url: str, *, default_port: int, login_form: str = "USER:PASSWORD") -> _Servers:
     """Parse a URL that lists several servers, which `urlsplit()` can't do."""
     scheme, _, rest = url.partition("://")
     login, _, hosts = rest.rpartition("@")
@@ -141,7 +166,7 @@ def _parse_servers(url: str, *, default_port: int) -> _Servers:
     addresses = []
     for host in hosts.rstrip("/").split(","):
         if not (found := _HOST.fullmatch(host)):
-            raise _invalid(f"is not a valid URL: expected {scheme}://[USER:PASSWORD@]HOST[:PORT],...")
+            raise _invalid(f"is not a valid URL: expected {scheme}://[{login_form}@]HOST[:PORT],...")
         addresses.append(f"{found[1]}:{found[2] or default_port}")
     return _Servers(addresses, user or None, password or None)
 

@@ -29,6 +29,8 @@ WITH_RECORDS = [
     "postgres",
     "etcd",
     "kubernetes",
+    "zookeeper",
+    "consul",
 ]
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
@@ -64,6 +66,12 @@ def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
             kubernetes = fixture("kubernetes")
             kubernetes.allow("list")
             return lambda: stores.KubernetesStore(kubernetes.client)
+        case "zookeeper":
+            hosts, prefix = fixture("zookeeper").hosts, fixture("name")
+            return lambda: stores.ZooKeeperStore(hosts, prefix=prefix)
+        case "consul":
+            urls, prefix = fixture("consul").urls, fixture("name")
+            return lambda: stores.ConsulStore(urls, prefix=prefix)
         case "quorum":
             voters = [fixture("make_server")() for _ in range(3)]
             for voter in voters:  # as commission() does

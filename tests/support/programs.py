@@ -50,6 +50,14 @@ def find_program(name: str, package: str | None = None) -> Path:
     raise LookupError(f"{package or name} is not installed: run `make servers`")
 
 
+def find_jars(package: str, names: list[str]) -> list[Path]:
+    """Find the Java libraries of a Debian package. Dependencies that the system has were not downloaded."""
+    if not _is_installed(package):
+        raise LookupError(f"{package} is not installed: run `make servers`")
+    unpacked = [CACHE / package / "usr/share/java" / f"{name}.jar" for name in names]
+    return [jar if jar.exists() else Path("/usr/share/java", jar.name) for jar in unpacked]
+
+
 def _is_installed(package: str) -> bool:
     return (CACHE / package / "installed").exists()
 
@@ -103,6 +111,8 @@ def main() -> None:
     for package in args.packages:
         if package not in PACKAGES:
             parser.error(f"unknown package: {package}")
+        if package.startswith("openjdk-") and shutil.which("java"):
+            continue  # it is a large download, and any recent Java runs ZooKeeper
         if not _is_installed(package):
             print(f"Installing {package} into {CACHE}", flush=True)
             shutil.rmtree(CACHE / package, ignore_errors=True)

@@ -1,0 +1,64 @@
+"""Keys and values for servers that store plain bytes under hierarchical keys.
+
+PREFIX/locks/NAME      a lease as JSON
+PREFIX/records/NAME    the text of a record
+"""
+
+import json
+import re
+from datetime import UTC, datetime
+from urllib.parse import quote
+
+from aioelect._util import validation
+from aioelect.errors import StoreRejected
+from aioelect.stores._cas.driver import Entry, Kind, Lease, Value
+
+_SEGMENT = r"[A-Za-z0-9_][-A-Za-z0-9_.:]*"
+
+
+class Layout:
+    """The keys below one prefix."""
+
+    def __init__(self, prefix: str) -> None:
+        if not re.fullmatch(rf"{_SEGMENT}(/{_SEGMENT})*", validation.text("prefix", prefix)):
+            raise validation.invalid_argument("prefix", prefix, "a relative path like 'aioelect' or 'shop/locks'")
+        self.prefix = prefix
+        self.locks = f"{prefix}/locks"
+        self.records = f"{prefix}/records"
+
+    def key(self, kind: Kind, name: str) -> str:
+        """Return the key of a lock or a record. The name is percent-encoded, so that it is one segment of a path."""
+        segment = name.replace(".", "%2E") if name in (".", "..") else quote(name, safe=":")
+        return f"{self.locks if kind == 'lock' else self.records}/{segment}"
+
+    def decode(self, key: str, revision: int, data: bytes) -> Entry:
+        """Return the entry for a key's data. Raise `StoreRejected` if another program has written it."""
+        try:
+            if key.startswith(f"{self.records}/"):
+                return Entry(key, revision, data.decode())
+            fields = json.loads(data or b"{}")
+            if not fields or "released_at" in fields:
+                return Entry(key, revision)
+            written_at = datetime.fromisoformat(fields["renewed_at"]).astimezone(UTC)
+            lease = Lease(
+                name=fields["name"],
+                holder=fields["holder"],
+                duration=float(fields["duration"]),
+                renewed_at=written_at,
+                identity=fields["identity"],
+                token=fields["token"] or revision,
+                metadata=fields["metadata"],
+            )
+        except (ValueError, KeyError, TypeError):
+            message = f"the key {key!r} contains data of another program: delete it, or choose another prefix"
+            raise StoreRejected(message, reason="configuration") from None
+        return Entry(key, revision, lease, written_at)
+
+
+def encode(value: Value) -> bytes:
+    """Return the data for a value."""
+    if isinstance(value, str):
+        return value.encode()
+    # A release includes the time because Consul may skip a write that changes nothing.
+    fields = value._asdict() if value else {"released_at": datetime.now(UTC)}
+    return json.dumps(fields, default=datetime.isoformat).encode()

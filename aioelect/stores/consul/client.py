@@ -1,0 +1,100 @@
+"""Requests to Consul's HTTP API, and what their errors mean."""
+
+import json
+import ssl
+from collections.abc import Sequence
+from http import HTTPStatus
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import aiohttp
+
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+
+_CONNECTIONS = 64  # by default, an agent accepts 200 from one address
+
+
+class Reply(NamedTuple):
+    """A reply's JSON, or None for a missing key or a conflict, and the index at which a blocking query continues."""
+
+    body: Any
+    raft_index: int
+
+
+class Client:
+    """A pool of connections to the first agent that accepts one. After a failure it is broken, and gets replaced."""
+
+    def __init__(self, urls: Sequence[str], token: str | None, tls: ssl.SSLContext | None) -> None:
+        self.is_broken = False
+        self._urls = list(urls)
+        tracing = aiohttp.TraceConfig()
+        tracing.on_request_headers_sent.append(_forbid_repeated_write)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls or True, limit=_CONNECTIONS),
+            timeout=aiohttp.ClientTimeout(),
+            headers={"X-Consul-Token": token} if token else None,
+            trace_configs=[tracing],
+        )
+
+    async def request(self, method: str, path: str, body: object = None) -> Reply:
+        """Send a request for a path below /v1, which includes the query."""
+        try:
+            return await self._request(method, path, body)
+        except StoreUnavailable:
+            self.is_broken = True  # the next client begins with another agent
+            raise
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        await self._session.close()
+
+    async def _request(self, method: str, path: str, body: object) -> Reply:
+        while not self._session.closed:
+            url = self._urls[0]
+            try:
+                # Following a redirect could send the token to another host.
+                async with self._session.request(method, f"{url}/v1/{path}", json=body, allow_redirects=False) as reply:
+                    return _parse(reply.status, reply.headers.get("X-Consul-Index"), await reply.read())
+            except aiohttp.ClientConnectorError as error:  # nothing was sent, so another agent may be asked
+                if self._urls == [url]:
+                    raise _from_exception(error) from None
+                self._urls = [other for other in self._urls if other != url] or [url]
+            except (aiohttp.ClientError, OSError) as error:
+                raise _from_exception(error) from None
+        raise StoreUnavailable("no connection to Consul: the store was closed", reason="connection")
+
+
+async def _forbid_repeated_write(
+    _: aiohttp.ClientSession, request: SimpleNamespace, params: aiohttp.TraceRequestHeadersSentParams
+) -> None:
+    # aiohttp repeats a PUT whose reply was lost. The repetition would report our own write as a conflict.
+    if params.method == "PUT" and hasattr(request, "sent"):
+        raise aiohttp.ClientConnectionError("the connection was closed before the reply")
+    request.sent = True
+
+
+def _parse(status: int, index: str | None, data: bytes) -> Reply:
+    text = data.decode(errors="replace")
+    if status == HTTPStatus.OK:
+        try:
+            return Reply(json.loads(text), int(index or 0))
+        except ValueError:
+            pass
+    elif "ACL not found" in text:
+        raise StoreRejected("Consul doesn't know the ACL token: check token=", reason="authentication")
+    elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:  # a transaction reports this as a conflict
+        advice = "pass a token= whose policy allows writing the store's key_prefix"
+        raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
+    elif (status == HTTPStatus.NOT_FOUND and index) or (status == HTTPStatus.CONFLICT and "index is stale" in text):
+        return Reply(None, int(index or 0))
+    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:
+        raise StoreUnavailable(f"Consul is unavailable (HTTP {status}: {text.strip():.200})", reason="busy")
+    message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL is Consul's HTTP API"
+    raise StoreRejected(message, reason="configuration")
+
+
+def _from_exception(error: Exception) -> StoreError:
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        message = f"can't verify Consul's certificate ({error.certificate_error}): check the host name and tls="
+        return StoreRejected(message, reason="tls")
+    return StoreUnavailable(f"no connection to Consul: {error}", reason="connection")

@@ -1,0 +1,82 @@
+"""Reads and conditional writes of Consul's keys."""
+
+import asyncio
+import base64
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from urllib.parse import quote
+
+from aioelect.errors import StoreRejected
+from aioelect.stores._cas.driver import Entry, Value
+from aioelect.stores._cas.layout import Layout, encode
+from aioelect.stores.consul.client import Client
+
+_PAUSE_PER_KEY = 0.001  # each change makes a blocking query return all keys, so their rate has to be limited
+_MIN_PAUSE = 0.01
+
+
+class ConsulDriver:
+    """A `Driver` for the keys below one prefix."""
+
+    is_connecting = False
+
+    def __init__(self, client: Client, layout: Layout) -> None:
+        self._client = client
+        self._layout = layout
+
+    @property
+    def is_broken(self) -> bool:
+        return self._client.is_broken
+
+    async def read(self, key: str) -> Entry:
+        # By default, a leader that has lost its majority would still answer for a while.
+        reply = await self._client.request("GET", f"kv/{quote(key)}?consistent")
+        return self._decode(reply.body[0]) if reply.body else Entry(key)
+
+    async def write(self, entry: Entry, value: Value) -> Entry | None:
+        # Unlike a plain PUT, a transaction returns the new index. Index 0 requires that the key doesn't exist.
+        data = encode(value)
+        step = {"Verb": "cas", "Key": entry.key, "Index": entry.revision, "Value": base64.b64encode(data).decode()}
+        reply = await self._client.request("PUT", "txn", [{"KV": step}])
+        if reply.body is None:
+            return None
+        return self._layout.decode(entry.key, reply.body["Results"][0]["KV"]["ModifyIndex"], data)
+
+    async def read_locks(self) -> list[Entry]:
+        await self._check_access()
+        reply = await self._client.request("GET", f"kv/{self._layout.locks}/?recurse&consistent")
+        return self._decode_all(reply.body)
+
+    async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
+        await self._check_access()
+        index, revisions = 0, dict[str, int]()
+        while True:
+            reply = await self._client.request("GET", f"kv/{self._layout.prefix}/?recurse&index={index}")
+            entries = {entry.key: entry for entry in self._decode_all(reply.body)}
+            for key in entries.keys() | revisions.keys():
+                entry = entries.get(key, Entry(key))
+                if entry.revision != revisions.get(key):
+                    on_change(entry)
+            revisions = {key: entry.revision for key, entry in entries.items()}
+            if index == 0:
+                on_open()
+            index = max(reply.raft_index, 1) if reply.raft_index >= index else 0  # it falls after a restore
+            await asyncio.sleep(max(_MIN_PAUSE, _PAUSE_PER_KEY * len(entries)))
+
+    async def aclose(self) -> None:
+        await self._client.aclose()
+
+    async def _check_access(self) -> None:
+        """Raise if the token may not read the locks. A listing would silently omit them."""
+        await self._client.request("GET", f"kv/{self._layout.locks}/")
+
+    def _decode(self, item: dict[str, Any]) -> Entry:
+        return self._layout.decode(item["Key"], item["ModifyIndex"], base64.b64decode(item["Value"] or ""))
+
+    def _decode_all(self, items: list[dict[str, Any]] | None) -> list[Entry]:
+        entries = []
+        for item in items or ():
+            with suppress(StoreRejected):  # the key of another program
+                entries.append(self._decode(item))
+        return entries

@@ -1,0 +1,64 @@
+"""`ConsulStore`: each lock and each record is a key."""
+
+import re
+import ssl
+from collections.abc import Sequence
+
+from aioelect._util import validation
+from aioelect.errors import ConfigurationError
+from aioelect.stores._cas.layout import Layout
+from aioelect.stores._cas.store import CasStore
+from aioelect.stores.consul.client import Client
+from aioelect.stores.consul.driver import ConsulDriver
+
+_URL = re.compile(r"https?://(\[[\w:.%]+\]|[\w.-]+)(:\d{1,5})?/?")
+
+
+class ConsulStore(CasStore):
+    """Locks and records in Consul's key-value store, where no failover loses them. Needs the extra `consul`.
+
+    The algorithm is that of client-go's `leaderelection`, on conditional writes. No lock depends on a Consul session,
+    so any ttl works, but the store can't share a lock with `consul lock`. It suits a few long-lived names: each name
+    leaves a key behind, and waiters are served in no particular order.
+
+    Args:
+        urls: the HTTP address of an agent or server, or a list of several in one datacenter, so that any may fail.
+        token: an ACL token whose policy allows writing the keys that begin with the prefix and a slash.
+        tls: for a private certificate authority or a client certificate, with https URLs. Default: the system's
+            authorities.
+        prefix: all keys begin with this and a slash.
+
+    Raises:
+        ConfigurationError: If an argument is invalid.
+
+    Examples:
+        >>> from aioelect.stores import ConsulStore
+        >>> store = ConsulStore("http://localhost:8500")
+        >>> elector = Elector(store, "scheduler")
+    """
+
+    def __init__(
+        self,
+        urls: str | Sequence[str],
+        *,
+        token: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        prefix: str = "aioelect",
+    ) -> None:
+        agents = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
+        # These messages don't quote the argument, since it may contain a token.
+        if not agents or not all(map(_URL.fullmatch, agents)):
+            message = "urls: expected one or more like 'http://host:8500'; pass token= and prefix= separately"
+            raise ConfigurationError(message, reason="urls")
+        if token is not None and not re.fullmatch("[!-~]+", token):
+            raise ConfigurationError("token: expected ASCII text without spaces or line breaks", reason="token")
+        if not isinstance(tls, ssl.SSLContext | None):
+            raise validation.invalid_argument("tls", tls, "an ssl.SSLContext, such as ssl.create_default_context()")
+        if tls and not all(url.startswith("https:") for url in agents):
+            raise ConfigurationError("tls= has no effect on http URLs: use https", reason="tls")
+        layout = Layout(prefix)
+        super().__init__("Consul", agents, lambda urls: ConsulDriver(Client(urls, token, tls), layout), layout.key)
+        self._description = f"{' '.join(agents)} prefix={prefix!r}"
+
+    def __repr__(self) -> str:
+        return f"<ConsulStore {self._description}>"

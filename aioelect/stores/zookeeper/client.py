@@ -1,0 +1,163 @@
+"""One ZooKeeper session for asyncio. kazoo does the work, in its own threads."""
+
+import asyncio
+import logging
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from kazoo import exceptions
+from kazoo.client import KazooClient, KazooState
+from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.retry import KazooRetry
+from kazoo.security import make_digest_acl
+
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+
+_CONNECT_TIMEOUT = 10.0  # for each server; kazoo divides the session timeout by their number
+_SESSION_TIMEOUT = 30.0
+_CLOSE_TIMEOUT = 0.5
+_MAX_REQUESTS = 128  # kazoo wakes its thread through a socket pair, and fails a request if that is full
+
+# kazoo logs each failed connection attempt as a warning, and the password at level DEBUG.
+_SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - a logger that no configuration reaches
+
+
+class Client:
+    """Connects to the first server that accepts it. It never reconnects: after any failure, it is `broken`.
+
+    Attributes:
+        connected: set once the connection attempts are over, whether or not one has succeeded.
+        broken: a future that is completed when the session has ended.
+    """
+
+    def __init__(self, hosts: Sequence[str], login: tuple[str, str] | None, tls: ssl.SSLContext | None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.connected = asyncio.Event()
+        self.broken: asyncio.Future[None] = self._loop.create_future()
+        self._closed: asyncio.Future[None] = self._loop.create_future()
+        self._closing = threading.Event()
+        self._slots = asyncio.Semaphore(_MAX_REQUESTS)
+        self._handler = _Handler(tls)
+        self._kazoo = KazooClient(
+            ",".join(hosts),
+            randomize_hosts=False,
+            timeout=max(_SESSION_TIMEOUT, _CONNECT_TIMEOUT * len(hosts)),
+            handler=self._handler,
+            connection_retry=KazooRetry(max_tries=-1, delay=0.001, interrupt=self._on_all_servers_failed),
+            auth_data={("digest", ":".join(login))} if login else None,
+            default_acl=[make_digest_acl(*login, all=True)] if login else None,
+            logger=_SILENT,
+        )
+        self._kazoo.add_listener(self._on_state)
+        threading.Thread(target=self._run, name="aioelect-zookeeper", daemon=True).start()
+
+    async def call(self, send: Callable[[KazooClient], Any]) -> Any:
+        """Send a request by one of kazoo's `*_async` methods, and return its result or raise kazoo's exception."""
+        await self.connected.wait()
+        async with self._slots:
+            answered = self._loop.create_future()
+            if not self.broken.done():
+                send(self._kazoo).rawlink(lambda result: self.call_soon(answered.set_result, result))
+            await asyncio.wait({answered, self.broken}, return_when=asyncio.FIRST_COMPLETED)
+        if not answered.done():
+            raise self.connection_error()
+        return answered.result().get_nowait()
+
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        """Run a callback in the event loop. kazoo's threads call this."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(callback, *args)
+
+    def connection_error(self) -> StoreError:
+        """Return the reason why the session is broken."""
+        error = self._handler.error
+        if isinstance(error, ssl.SSLCertVerificationError):
+            message = f"can't verify ZooKeeper's certificate ({error.verify_message}): check the host name and tls="
+            return StoreRejected(message, reason="tls")
+        return StoreUnavailable(f"no connection to ZooKeeper: {error or 'it was closed'}", reason="connection")
+
+    async def aclose(self) -> None:
+        """End the session, politely if the server answers."""
+        self._break()
+        try:
+            await asyncio.wait({self._closed}, timeout=_CLOSE_TIMEOUT)
+        finally:
+            self._handler.abort()
+
+    def _run(self) -> None:
+        # Stopping blocks, and a thread can't be started for it while the interpreter exits. So this one waits here.
+        try:
+            self._kazoo.start_async()
+            self._closing.wait()
+            self._kazoo.stop()
+            self._kazoo.close()
+        finally:
+            self.call_soon(self._break)
+            self.call_soon(self._closed.set_result, None)
+
+    def _on_state(self, state: str) -> None:
+        self.call_soon(self.connected.set if state == KazooState.CONNECTED else self._break)
+
+    def _on_all_servers_failed(self) -> bool:
+        self.call_soon(self._break)
+        return True
+
+    def _break(self) -> None:
+        self._closing.set()
+        self.connected.set()
+        if not self.broken.done():
+            self.broken.set_result(None)
+
+
+def translate(error: exceptions.KazooException, path: str) -> StoreError:
+    """Return the store error for one of kazoo's."""
+    match error:
+        case exceptions.NoAuthError():
+            advice = "check user= and password=, and the ACLs of that node and its parent"
+            return StoreRejected(f"ZooKeeper denies access to {path}: {advice}", reason="permission")
+        case exceptions.AuthFailedError() | exceptions.SessionClosedRequireSaslError():
+            return StoreRejected("ZooKeeper rejects the login: check user= and password=", reason="authentication")
+        case exceptions.BadArgumentsError() | exceptions.InvalidACLError() | exceptions.QuotaExceededError():
+            return StoreRejected(f"ZooKeeper rejects the request for {path} ({type(error).__name__})")
+        case _:
+            return StoreUnavailable(f"ZooKeeper is unavailable ({type(error).__name__})", reason="connection")
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
+    """Opens kazoo's sockets, because kazoo accepts no `SSLContext` and doesn't report why a connection has failed."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        super().__init__()
+        self.error: OSError | None = None
+        self._tls = tls
+        self._socket: socket.socket | None = None
+        self._aborted = False
+
+    def create_connection(self, address: tuple[str, int], hostname: str, **_: object) -> socket.socket:
+        if self._aborted:
+            raise ConnectionAbortedError
+        try:
+            connection = socket.create_connection(address, _CONNECT_TIMEOUT)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._socket = self._tls.wrap_socket(connection, server_hostname=hostname) if self._tls else connection
+        except OSError as error:
+            self.error = error
+            raise
+        self.error = None
+        return self._socket
+
+    def select(self, readers: list[socket.socket], *args: object) -> Any:
+        # Several replies may share a TLS record, and the system can't see those that are already decrypted.
+        buffered = [reader for reader in readers if isinstance(reader, ssl.SSLSocket) and reader.pending()]
+        return (buffered, [], []) if buffered else super().select(readers, *args)
+
+    def abort(self) -> None:
+        """Wake kazoo's thread if it is waiting for a silent server."""
+        self._aborted = True
+        if self._socket:
+            with suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # an SSLSocket's own method isn't thread-safe

@@ -1,0 +1,72 @@
+"""`ZooKeeperStore`: each lock and each record is a persistent node."""
+
+import re
+import ssl
+from collections.abc import Sequence
+
+from aioelect._util import validation
+from aioelect.errors import ConfigurationError
+from aioelect.stores._cas.layout import Layout
+from aioelect.stores._cas.store import CasStore
+from aioelect.stores.zookeeper.client import Client
+from aioelect.stores.zookeeper.driver import ZooKeeperDriver
+
+_HOST = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(:\d{1,5})?")
+
+
+class ZooKeeperStore(CasStore):
+    """Locks and records in ZooKeeper, where no failover loses them. Needs the extra `zookeeper`.
+
+    The algorithm is that of client-go's `leaderelection`, on conditional writes. No lock depends on a ZooKeeper
+    session, so any ttl works, but the store can't share a lock with the recipes of Curator or kazoo. It suits a few
+    long-lived names: each name leaves a node behind, and waiters are served in no particular order.
+
+    Args:
+        hosts: the servers, as a list of "HOST[:PORT]" or as one string with commas. The default port is 2181.
+        user: the user name for digest authentication. Only this user may access the nodes that the store creates.
+        password: the user's password.
+        tls: enables TLS, for example `ssl.create_default_context()`. Default: no encryption.
+        prefix: all nodes are below "/PREFIX".
+
+    Raises:
+        ConfigurationError: If an argument is invalid.
+
+    Examples:
+        >>> from aioelect.stores import ZooKeeperStore
+        >>> store = ZooKeeperStore(["zk-1:2181", "zk-2:2181", "zk-3:2181"])
+        >>> elector = Elector(store, "scheduler")
+    """
+
+    def __init__(
+        self,
+        hosts: str | Sequence[str],
+        *,
+        user: str | None = None,
+        password: str | None = None,
+        tls: ssl.SSLContext | None = None,
+        prefix: str = "aioelect",
+    ) -> None:
+        servers = hosts.split(",") if isinstance(hosts, str) else list(hosts)
+        if not servers or not all(map(_is_host, servers)):  # they are not shown, since one may contain a password
+            message = "hosts: expected one or more like 'host:2181'; pass user=, password= and prefix= separately"
+            raise ConfigurationError(message, reason="hosts")
+        if (user is None) != (password is None):
+            raise ConfigurationError("pass both user and password, or neither", reason="user")
+        if user is not None and ":" in validation.text("user", user):
+            raise ConfigurationError("user: expected a name without a colon; pass password= separately", reason="user")
+        if not isinstance(tls, ssl.SSLContext | None):
+            raise validation.invalid_argument("tls", tls, "an ssl.SSLContext, such as ssl.create_default_context()")
+        login = None if user is None or password is None else (user, password)
+        layout = Layout(prefix)
+        super().__init__(
+            "ZooKeeper", servers, lambda hosts: ZooKeeperDriver(Client(hosts, login, tls), layout), layout.key
+        )
+        self._description = f"{','.join(servers)} prefix={prefix!r}"
+
+    def __repr__(self) -> str:
+        return f"<ZooKeeperStore {self._description}>"
+
+
+def _is_host(host: str) -> bool:
+    found = _HOST.fullmatch(host)
+    return found is not None and int((found[2] or ":1")[1:]) < 2**16

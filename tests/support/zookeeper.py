@@ -1,0 +1,76 @@
+"""Real ZooKeeper servers."""
+
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kazoo.client import KazooClient
+
+from support.ensemble import Ensemble, Member
+from support.programs import find_jars, find_program
+
+_JARS = "zookeeper zookeeper-jute commons-io metrics-core slf4j-api slf4j-simple snappy-java"
+
+
+class ZooKeeper(Ensemble):
+    """A standalone server, or an ensemble."""
+
+    def __init__(self, members: int = 1) -> None:
+        super().__init__(members)
+
+    @property
+    def hosts(self) -> list[str]:
+        return [f"127.0.0.1:{member.port}" for member in self.members]
+
+    def command(self, member: Member) -> list[str]:
+        settings = {
+            "tickTime": 2000,
+            "initLimit": 10,
+            "syncLimit": 2,
+            "dataDir": member.data,
+            "clientPort": member.port,
+            "clientPortAddress": "127.0.0.1",
+            "admin.enableServer": "false",
+            "forceSync": "no",  # a killed process loses nothing that it has written
+            "preAllocSize": 1024,
+        }
+        if len(self.members) > 1:
+            settings |= {f"server.{m.number}": f"127.0.0.1:{m.peer_port}:{m.election_port}" for m in self.members}
+        (member.data / "myid").write_text(str(member.number))
+        (member.data / "zoo.cfg").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        options = ["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dzookeeper.jmx.log4j.disable=true"]
+        jars = ":".join(map(str, find_jars("libzookeeper-java", _JARS.split())))
+        main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+        return [str(find_program("java")), *options, "-cp", jars, main, str(member.data / "zoo.cfg")]
+
+    def role(self, member: Member) -> str | None:
+        try:
+            with socket.create_connection(("127.0.0.1", member.port), timeout=2) as connection:
+                connection.sendall(b"srvr")
+                with connection.makefile() as reply:
+                    status = reply.read()
+        except OSError:
+            return None
+        if "Mode: " not in status:
+            return None
+        return "follower" if "Mode: follower" in status else "leader"
+
+    def put(self, key: str, data: bytes) -> None:
+        with self.client() as client:
+            client.ensure_path(f"/{key}")
+            client.set(f"/{key}", data)
+
+    def delete(self, prefix: str) -> None:
+        with self.client() as client:
+            client.sync("/")
+            client.delete(f"/{prefix}", recursive=True)
+
+    @contextmanager
+    def client(self) -> Iterator[KazooClient]:
+        client = KazooClient(self.hosts)
+        client.start(timeout=30)
+        try:
+            yield client
+        finally:
+            client.stop()
+            client.close()
