@@ -12,7 +12,8 @@ from guarantees.deployments import PATIENCE, Instance
 
 REDIS = "redis", "semaphore", "replica", "min_replicas", "sentinel", "cluster"
 QUORUMS = "quorum-3", "quorum-5"
-EXPIRING = *REDIS, *QUORUMS, "postgres", "etcd", "kubernetes"
+ENSEMBLES = "zookeeper", "consul"
+EXPIRING = *REDIS, *QUORUMS, "postgres", "etcd", "kubernetes", *ENSEMBLES
 ALL = *EXPIRING, "advisory"
 
 

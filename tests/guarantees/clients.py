@@ -30,6 +30,10 @@ def make_store(address: Address) -> stores.Store:
             return stores.AdvisoryStore(f"postgresql://postgres@{HOST}:{via[0]}/postgres")
         case "etcd":
             return stores.EtcdStore([f"http://{HOST}:{port}" for port in via])
+        case "zookeeper":
+            return stores.ZooKeeperStore([f"{HOST}:{port}" for port in via])
+        case "consul":
+            return stores.ConsulStore([f"http://{HOST}:{port}" for port in via])
         case "kubernetes":
             import lightkube
 

@@ -11,6 +11,8 @@ from typing import Any
 from aioelect import NotAcquired, StoreUnavailable, Term, aclose
 from aioelect.stores import PostgresStore, QuorumStore
 from guarantees.clients import Address, make_lock, make_store
+from support.consul import Consul
+from support.ensemble import Ensemble
 from support.etcd import Etcd
 from support.kubernetes import ApiServer, Kubernetes
 from support.postgres import Postgres, execute
@@ -18,6 +20,7 @@ from support.proxy import Proxy, Upstream
 from support.servers import Server
 from support.topologies import Cluster, SentinelGroup, start_replica_of
 from support.wait import eventually
+from support.zookeeper import ZooKeeper
 
 LONG = 150.0  # a ttl whose first renewal comes after the test
 PATIENCE = 40.0
@@ -29,7 +32,7 @@ class Deployment:
     servers: list[Upstream] = field(default_factory=list)  # all that a client may talk to
     masters: list[Server] = field(default_factory=list)  # the Redis servers that get the locks
     replica: Server | None = None
-    group: SentinelGroup | Cluster | Postgres | Etcd | Kubernetes | None = None
+    group: SentinelGroup | Cluster | Postgres | Etcd | Kubernetes | Ensemble | None = None
     longest_ttl: float = LONG
 
     def address(self, network: "Network | None" = None) -> Address:
@@ -81,8 +84,8 @@ class Deployment:
             case Postgres() as server:
                 server.crash()
                 server.start()
-            case Etcd() as etcd:
-                etcd.restart(keep_data=keep_data)
+            case (Etcd() | Ensemble()) as cluster:
+                cluster.restart(keep_data=keep_data)
             case Kubernetes(server=api):
                 api.kill()
                 api.start()
@@ -99,6 +102,8 @@ class Deployment:
                 etcd.empty()
             case Kubernetes() as kubernetes:
                 kubernetes.kubectl("delete", "leases", "--all", "--wait=false")
+            case Ensemble() as ensemble:
+                ensemble.delete("aioelect")
 
     def make_room(self, name: str) -> None:
         """Redis evicts the keys of a name. The others drop only dead rows and old revisions."""
@@ -110,6 +115,9 @@ class Deployment:
             case (Etcd() as etcd) | Kubernetes(server=ApiServer(etcd=etcd)):
                 revision = etcd.leader.ask("kv/put", {"key": "eA=="})["header"]["revision"]
                 etcd.leader.ask("kv/compaction", {"revision": revision})
+            case Ensemble() as ensemble:  # they have no eviction, however much is written
+                for number in range(10):
+                    ensemble.put(f"ballast/{number}", bytes(400_000))
 
     def reset_scripts(self) -> None:
         for master in self.masters:
@@ -124,8 +132,11 @@ def evict(server: Server, name: str) -> None:
 
 
 @contextmanager
-def deploy(kind: str, environment: Mapping[str, str] | None = None) -> Iterator[Deployment]:
-    """Start the servers. With "quorum-3/minority", only a minority gets the `environment`."""
+def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: int = 1) -> Iterator[Deployment]:
+    """Start the servers. With "quorum-3/minority", only a minority gets the `environment`.
+
+    `members` is the size of a ZooKeeper or Consul cluster. Those start slowly, so most tests use a single server.
+    """
     kind, _, minority = kind.partition("/")
     durable: dict[str, Any] = {"appendonly": "yes", "appendfsync": "always", "environment": environment}
     with ExitStack() as stack:
@@ -141,6 +152,9 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None) -> Iterator[
             case "kubernetes":
                 api = start(ApiServer())
                 found = Deployment(kind, [api], group=Kubernetes(api))
+            case "zookeeper" | "consul":
+                ensemble = start(ZooKeeper(members) if kind == "zookeeper" else Consul(members))
+                found = Deployment(kind, [*ensemble.members], group=ensemble)
             case "sentinel":
                 group = start(SentinelGroup(**durable))
                 servers = *group.sentinels, group.master, group.replica

@@ -8,8 +8,18 @@ from pathlib import Path
 import pytest
 
 from aioelect import LeaseLost, StoreError, Term
-from guarantees.checks import QUORUMS, assert_kept, assert_overlap, assert_overlap_until_renewal, on, renew, start_work
+from guarantees.checks import (
+    ENSEMBLES,
+    QUORUMS,
+    assert_kept,
+    assert_overlap,
+    assert_overlap_until_renewal,
+    on,
+    renew,
+    start_work,
+)
 from guarantees.deployments import PATIENCE, Deployment, Instance, deploy, evict
+from support.ensemble import Ensemble
 from support.etcd import Etcd
 from support.kubernetes import Kubernetes
 from support.postgres import Postgres
@@ -20,7 +30,7 @@ from support.wait import eventually
 @pytest.fixture
 def deployment(kind: str) -> Iterator[Deployment]:
     """The test's own, since it is of no use afterwards."""
-    with deploy(kind) as deployment:
+    with deploy(kind, members=3) as deployment:
         yield deployment
 
 
@@ -84,9 +94,9 @@ async def test_failover_unheard(a: Instance, b: Instance, name: str) -> None:
         await eventually(ended.is_set, PATIENCE)
 
 
-@on("etcd")
+@on("etcd", *ENSEMBLES)
 async def test_new_leader(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
-    assert isinstance(deployment.group, Etcd)
+    assert isinstance(deployment.group, Etcd | Ensemble)
     term = await a.acquire(name)
     deployment.group.leader.kill()
     await assert_kept(term, b)

@@ -7,7 +7,7 @@ from redis.asyncio import Redis
 
 from aioelect import Lease, LeaseLost, StoreUnavailable
 from guarantees.checks import (
-    ALL,
+    ENSEMBLES,
     EXPIRING,
     QUORUMS,
     REDIS,
@@ -38,7 +38,18 @@ async def test_restart_empty(deployment: Deployment, a: Instance, b: Instance, n
     await assert_overlap_until_renewal(term, b)
 
 
-@on(*REDIS, "postgres", "etcd", "kubernetes")
+@on(*ENSEMBLES)
+async def test_tokens_fall_after_data_loss(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+    for _ in range(30):
+        await (await a.acquire(deployment.new_name())).release()
+    older = await a.acquire(name)
+    deployment.restart(keep_data=False)
+    assert (await b.poll(name)).token < older.token and older.is_valid
+    with pytest.raises(LeaseLost):
+        await renew(older)
+
+
+@on(*REDIS, "postgres", "etcd", "kubernetes", *ENSEMBLES)
 async def test_deletion(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     deployment.delete_all()
@@ -101,14 +112,14 @@ async def test_full_server_evicts(own_server: Server, connect: Callable[..., Red
     assert not await older.release()
 
 
-@on("postgres", "advisory", "etcd", "kubernetes")
+@on("postgres", "advisory", "etcd", "kubernetes", *ENSEMBLES)
 async def test_no_eviction(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     deployment.make_room(name)
     await assert_kept(term, b)
 
 
-@on(*ALL)
+@on(*REDIS, *QUORUMS, "postgres", "advisory")
 async def test_scripts(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     deployment.reset_scripts()

@@ -28,7 +28,12 @@ class Consul(Ensemble):
         return [f"http://127.0.0.1:{member.port}" for member in self.members]
 
     def command(self, member: Member) -> list[str]:
-        ports = {"http": member.port, "server": member.peer_port, "serf_lan": member.election_port}
+        ports = {
+            "http": member.port,
+            "https": member.tls_port,
+            "server": member.peer_port,
+            "serf_lan": member.election_port,
+        }
         settings = {
             "server": True,
             "node_name": f"node-{member.number}",
@@ -40,6 +45,8 @@ class Consul(Ensemble):
             "retry_join": [f"127.0.0.1:{other.election_port}" for other in self.members if other is not member],
             "retry_interval": "200ms",
             "performance": {"raft_multiplier": 1},
+            "cert_file": str(self.certificate_file),
+            "key_file": str(self.certificate_file),
             "disable_update_check": True,
         }
         if self._admin_token:

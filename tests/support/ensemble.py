@@ -2,11 +2,15 @@
 
 import shutil
 import signal
+import ssl
 import subprocess
 import tempfile
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Self
+
+import trustme
+from cryptography.hazmat.primitives import serialization
 
 from support.processes import spawn
 from support.servers import free_port
@@ -14,11 +18,11 @@ from support.wait import eventually_sync
 
 
 class Member:
-    """One server process. Clients connect to `port`; the other two are for the other members."""
+    """One server process. Clients connect to `port` or `tls_port`; the other two are for the other members."""
 
     def __init__(self, ensemble: "Ensemble", number: int) -> None:
         self.number = number
-        self.port, self.peer_port, self.election_port = free_port(), free_port(), free_port()
+        self.port, self.tls_port, self.peer_port, self.election_port = (free_port() for _ in range(4))
         self.data = ensemble.folder / str(number)
         self._ensemble = ensemble
         self._process: subprocess.Popen[bytes] | None = None
@@ -52,11 +56,24 @@ class Member:
 
 
 class Ensemble(ABC):
-    """A cluster of real servers on free ports. Use it as a context manager."""
+    """A cluster of real servers on free ports. Use it as a context manager.
 
-    def __init__(self, members: int) -> None:
+    Each member also accepts TLS connections, with a certificate for 127.0.0.1.
+    """
+
+    def __init__(self, members: int = 1) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="aioelect-ensemble-"))
         self.members = [Member(self, number + 1) for number in range(members)]
+        self.ca_file, self.certificate_file = self.folder / "ca.pem", self.folder / "server.pem"
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(self.ca_file)
+        certificate = authority.issue_cert("127.0.0.1")
+        key = serialization.load_pem_private_key(certificate.private_key_pem.bytes(), None)
+        # Java reads only PKCS #8.
+        pem = key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+        self.certificate_file.write_bytes(pem + certificate.cert_chain_pems[0].bytes())
 
     def __enter__(self) -> Self:
         try:
@@ -75,6 +92,11 @@ class Ensemble(ABC):
     def port(self) -> int:
         """The first member's port, for a proxy."""
         return self.members[0].port
+
+    @property
+    def tls(self) -> ssl.SSLContext:
+        """A client's context that trusts the servers."""
+        return ssl.create_default_context(cafile=self.ca_file)
 
     @property
     def leader(self) -> Member:

@@ -10,13 +10,11 @@ from support.ensemble import Ensemble, Member
 from support.programs import find_jars, find_program
 
 _JARS = "zookeeper zookeeper-jute commons-io metrics-core slf4j-api slf4j-simple snappy-java"
+_NETTY = "buffer codec common handler resolver transport transport-native-epoll transport-native-unix-common"
 
 
 class ZooKeeper(Ensemble):
     """A standalone server, or an ensemble."""
-
-    def __init__(self, members: int = 1) -> None:
-        super().__init__(members)
 
     @property
     def hosts(self) -> list[str]:
@@ -30,6 +28,12 @@ class ZooKeeper(Ensemble):
             "dataDir": member.data,
             "clientPort": member.port,
             "clientPortAddress": "127.0.0.1",
+            "secureClientPort": member.tls_port,
+            "secureClientPortAddress": "127.0.0.1",
+            "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
+            "ssl.keyStore.location": self.certificate_file,
+            "ssl.trustStore.location": self.ca_file,
+            "ssl.clientAuth": "none",
             "admin.enableServer": "false",
             "forceSync": "no",  # a killed process loses nothing that it has written
             "preAllocSize": 1024,
@@ -39,7 +43,8 @@ class ZooKeeper(Ensemble):
         (member.data / "myid").write_text(str(member.number))
         (member.data / "zoo.cfg").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         options = ["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dzookeeper.jmx.log4j.disable=true"]
-        jars = ":".join(map(str, find_jars("libzookeeper-java", _JARS.split())))
+        names = [*_JARS.split(), *(f"netty-{part}" for part in _NETTY.split())]
+        jars = ":".join(map(str, find_jars("libzookeeper-java", names)))
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         return [str(find_program("java")), *options, "-cp", jars, main, str(member.data / "zoo.cfg")]
 

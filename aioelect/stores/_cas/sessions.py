@@ -83,7 +83,7 @@ class Sessions:
                 yield session
         except TimeoutError:
             session.timed_out = True
-            if session.answered_at <= began and not was_connecting:
+            if session.is_silent() and not was_connecting:
                 self._retire(session)
             raise StoreUnavailable(f"{self._server} didn't answer within {timeout:.3g} s", reason="timeout") from None
         else:

@@ -3,6 +3,7 @@
 import json
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -76,10 +77,10 @@ async def _forbid_repeated_write(
 def _parse(status: int, index: str | None, data: bytes) -> Reply:
     text = data.decode(errors="replace")
     if status == HTTPStatus.OK:
-        try:
-            return Reply(json.loads(text), int(index or 0))
-        except ValueError:
-            pass
+        with suppress(ValueError):
+            body = json.loads(text)
+            if index or (isinstance(body, dict) and "Results" in body):  # a read or a transaction
+                return Reply(body, int(index or 0))
     elif "ACL not found" in text:
         raise StoreRejected("Consul doesn't know the ACL token: check token=", reason="authentication")
     elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:  # a transaction reports this as a conflict
@@ -89,6 +90,8 @@ def _parse(status: int, index: str | None, data: bytes) -> Reply:
         return Reply(None, int(index or 0))
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:
         raise StoreUnavailable(f"Consul is unavailable (HTTP {status}: {text.strip():.200})", reason="busy")
+    elif status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        raise StoreRejected("the value is too large for Consul: shorten the metadata or the record")
     message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL is Consul's HTTP API"
     raise StoreRejected(message, reason="configuration")
 

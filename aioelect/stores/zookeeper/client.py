@@ -5,6 +5,7 @@ import logging
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -41,13 +42,13 @@ class Client:
         self._closed: asyncio.Future[None] = self._loop.create_future()
         self._closing = threading.Event()
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
-        self._handler = _Handler(tls)
+        self._handler = _Handler(tls, on_all_servers_failed=lambda: self.call_soon(self._break))
         self._kazoo = KazooClient(
             ",".join(hosts),
             randomize_hosts=False,
             timeout=max(_SESSION_TIMEOUT, _CONNECT_TIMEOUT * len(hosts)),
             handler=self._handler,
-            connection_retry=KazooRetry(max_tries=-1, delay=0.001, interrupt=self._on_all_servers_failed),
+            connection_retry=KazooRetry(max_tries=-1, sleep_func=self._handler.sleep_func),
             auth_data={("digest", ":".join(login))} if login else None,
             default_acl=[make_digest_acl(*login, all=True)] if login else None,
             logger=_SILENT,
@@ -102,10 +103,6 @@ class Client:
     def _on_state(self, state: str) -> None:
         self.call_soon(self.connected.set if state == KazooState.CONNECTED else self._break)
 
-    def _on_all_servers_failed(self) -> bool:
-        self.call_soon(self._break)
-        return True
-
     def _break(self) -> None:
         self._closing.set()
         self.connected.set()
@@ -130,10 +127,11 @@ def translate(error: exceptions.KazooException, path: str) -> StoreError:
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
     """Opens kazoo's sockets, because kazoo accepts no `SSLContext` and doesn't report why a connection has failed."""
 
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, tls: ssl.SSLContext | None, on_all_servers_failed: Callable[[], None]) -> None:
         super().__init__()
         self.error: OSError | None = None
         self._tls = tls
+        self._on_all_servers_failed = on_all_servers_failed
         self._socket: socket.socket | None = None
         self._aborted = False
 
@@ -149,6 +147,12 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
             raise
         self.error = None
         return self._socket
+
+    def sleep_func(self, seconds: float) -> None:
+        """Pause between two rounds of connection attempts."""
+        self._aborted = True
+        self._on_all_servers_failed()
+        time.sleep(seconds)
 
     def select(self, readers: list[socket.socket], *args: object) -> Any:
         # Several replies may share a TLS record, and the system can't see those that are already decrypted.
