@@ -46,6 +46,9 @@ nav:
       - docs/stores/postgres.md
       - docs/stores/etcd.md
       - docs/stores/kubernetes.md
+      - docs/stores/zookeeper.md
+      - docs/stores/consul.md
+      - docs/stores/leases.md
       - docs/stores/guarantees.md
   - Operations:
       - docs/operations/deploys.md

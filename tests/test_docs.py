@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
 
 ENDLESS = re.compile(r"\.run\((work|consume)?\)|\.running\(work\):|async for event")
-FULL = re.compile("postgresql|EtcdStore|KubernetesStore|QuorumStore|min_replicas|celery|apscheduler")
+FULL = re.compile("postgresql|EtcdStore|KubernetesStore|ZooKeeper|Consul|QuorumStore|min_replicas|celery|apscheduler")
 
 # What to append to a block that only defines something, by a text in that block.
 CALLERS = {
@@ -82,6 +82,8 @@ def on_test_servers(code: str, request: pytest.FixtureRequest) -> str:
         fixture("monkeypatch").setenv("KUBECONFIG", str(fixture("kubernetes").kubeconfig))
     code = re.sub("://localhost/app", lambda _: fixture("postgres").removeprefix("postgresql"), code)
     code = re.sub(r"http://etcd-\d:2379", lambda _: fixture("etcd").urls[0], code)
+    code = re.sub(r"zk-\d:2181", lambda _: fixture("zookeeper").hosts[0], code)
+    code = re.sub("http://localhost:8500", lambda _: fixture("consul").urls[0], code)
     code = re.sub('"redis-[abc]"', lambda _: repr(fixture("make_server")().url), code)
     code = re.sub(r"\bRedis\(\)", f"Redis.from_url({url!r})", code)
     code = re.sub(r"wait=[1-9]\d*", "wait=40", code)  # for slow machines

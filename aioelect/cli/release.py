@@ -14,7 +14,7 @@ _TIMEOUT = 10.0
 @click.option("--token", type=int, required=True, help="The holder's token, from `aioelect show`.")
 @with_store
 async def release(store: Store, name: str, token: int) -> None:
-    """Take a lock away from its holder. This works on Redis and SQLite.
+    """Take a lock away from its holder. Not every store supports this.
 
     A holder that is still alive notices at its next renewal. Until then two may work at once, so prefer step-down.
     """

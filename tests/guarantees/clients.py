@@ -18,12 +18,14 @@ class Address(NamedTuple):
     ports: list[int]
     via: list[int]  # for each port, that of its proxy
     longest_ttl: float
-    kubeconfig: str
+    path: str  # of the kubeconfig or the SQLite file
 
 
 def make_store(address: Address) -> stores.Store:
     via = address.via
     match address.kind:
+        case "sqlite":
+            return stores.SqliteStore(address.path)
         case "postgres":
             return stores.PostgresStore(f"postgresql://postgres@{HOST}:{via[0]}/postgres")
         case "advisory":
@@ -37,7 +39,7 @@ def make_store(address: Address) -> stores.Store:
         case "kubernetes":
             import lightkube
 
-            config = lightkube.KubeConfig.from_file(address.kubeconfig)
+            config = lightkube.KubeConfig.from_file(address.path)
             config.clusters["test"].server = f"https://{HOST}:{via[0]}"
             return stores.KubernetesStore(lambda: lightkube.AsyncClient(config, trust_env=False))
         case "sentinel":

@@ -6,6 +6,8 @@ import secrets
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from aioelect import NotAcquired, StoreUnavailable, Term, aclose
@@ -33,14 +35,15 @@ class Deployment:
     masters: list[Server] = field(default_factory=list)  # the Redis servers that get the locks
     replica: Server | None = None
     group: SentinelGroup | Cluster | Postgres | Etcd | Kubernetes | Ensemble | None = None
+    file: Path | None = None  # for SQLite
     longest_ttl: float = LONG
 
     def address(self, network: "Network | None" = None) -> Address:
         """Say how to connect: directly, or through the proxies of a network."""
         ports = [server.port for server in self.servers]
         via = [proxy.port for proxy in network.proxies] if network else ports
-        kubeconfig = str(self.group.kubeconfig) if isinstance(self.group, Kubernetes) else ""
-        return Address(self.kind, ports, via, self.longest_ttl, kubeconfig)
+        path = self.group.kubeconfig if isinstance(self.group, Kubernetes) else self.file
+        return Address(self.kind, ports, via, self.longest_ttl, str(path))
 
     def new_name(self) -> str:
         name = f"test-{secrets.token_hex(4)}"
@@ -91,6 +94,8 @@ class Deployment:
                 api.start()
 
     def delete_all(self) -> None:
+        if self.file:
+            self.file.unlink()
         for master in self.masters:
             master.call("FLUSHALL")
         match self.group:
@@ -142,6 +147,8 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: 
     with ExitStack() as stack:
         start = stack.enter_context
         match kind:
+            case "sqlite":
+                found = Deployment(kind, file=Path(start(TemporaryDirectory())) / "locks.db")
             case "postgres" | "advisory":
                 database = start(Postgres(environment=environment))
                 execute(database.url, PostgresStore(database.url).ddl + "; CREATE SEQUENCE fence")

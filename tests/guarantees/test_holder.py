@@ -50,7 +50,7 @@ async def wake(holder: Child) -> None:
     await holder.expect(PATIENCE, event="lost")
 
 
-@on(*ALL)
+@on(*ALL, "sqlite")
 async def test_crash(holder: Child, b: Instance, name: str, kind: str) -> None:
     holder.kill()
     term = await b.acquire(name, ttl=10)
@@ -58,7 +58,7 @@ async def test_crash(holder: Child, b: Instance, name: str, kind: str) -> None:
     assert kind == "advisory" or time.monotonic() > holder.lines[0]["deadline"]
 
 
-@on(*EXPIRING)
+@on(*EXPIRING, "sqlite")
 @pytest.mark.parametrize("how", ["paused", "blocked"])
 async def test_freeze(holder: Child, b: Instance, name: str, how: str) -> None:
     if how == "paused":
@@ -80,7 +80,7 @@ async def test_freeze_keeps_session(holder: Child, b: Instance, name: str, how: 
     assert (await b.poll(name)).token > holder.lines[0]["token"]
 
 
-@on(*ALL)
+@on(*ALL, "sqlite")
 async def test_same_identity(a: Instance, b: Instance, name: str) -> None:
     first = await a.acquire(name)
     await assert_kept(first, b)

@@ -15,6 +15,7 @@ TARGETS = re.findall(r"^\[(\w+)\]: \.\./\.\./tests/guarantees/(\w+)\.py#(\w+)$",
 LINK = re.compile(r"\[([^][]+)\]\[(\w+)\]")
 
 STORES = {
+    "`SqliteStore`": {"sqlite"},
     "Redis": set(REDIS) - {"min_replicas"},
     "Redis with `min_replicas`": {"min_replicas"},
     "`QuorumStore`": set(QUORUMS),
@@ -25,7 +26,7 @@ STORES = {
     "`ZooKeeperStore`": {"zookeeper"},
     "`ConsulStore`": {"consul"},
 }
-LABELS = STORES | {"locks that expire": set(EXPIRING)}
+LABELS = STORES | {"most stores": set(EXPIRING)}
 
 
 def kinds_of(test: Any) -> set[str]:

@@ -49,7 +49,7 @@ async def test_tokens_fall_after_data_loss(deployment: Deployment, a: Instance, 
         await renew(older)
 
 
-@on(*REDIS, "postgres", "etcd", "kubernetes", *ENSEMBLES)
+@on(*REDIS, "postgres", "etcd", "kubernetes", *ENSEMBLES, "sqlite")
 async def test_deletion(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     deployment.delete_all()

@@ -98,6 +98,13 @@ class CasStore:
             entries = await session.read_locks()
         return sorted(entry.lease.name for entry in entries if entry.lease and self._expiry.observe(entry))
 
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        async with self._session(timeout) as session:
+            while (entry := await session.read(self._key("lock", name))).lease and entry.lease.token == token:
+                if await session.write(entry, None):
+                    return True
+            return False
+
     async def read_record(self, name: str, *, timeout: float) -> str | None:
         async with self._session(timeout) as session:
             entry = await session.read(self._key("record", name))

@@ -1,8 +1,8 @@
 """Reads and conditional writes of ZooKeeper nodes.
 
 A node's version restarts at 0 if the node is deleted and created again, so the version alone would let an old holder
-overwrite a new one. Each node therefore has a child with a random name, its marker, and each write is a transaction that
-checks both. Unlike comparing the node's `czxid` beforehand, this is atomic and takes no additional round trip.
+overwrite a new one. Each node therefore has a child with a random name, its marker, and each write is a transaction
+that checks both. Unlike comparing the node's `czxid` beforehand, this is atomic and takes no additional round trip.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ _BATCH = 32  # how many nodes are read at a time, so that a renewal doesn't queu
 _CONFLICTS = exceptions.BadVersionError, exceptions.NodeExistsError, exceptions.NoNodeError
 _NOT_ATTEMPTED = exceptions.RolledBackError, exceptions.RuntimeInconsistency
 
+_Node = tuple[bytes | None, ZnodeStat]
 _Watcher = Callable[[WatchedEvent], None]
 
 
@@ -55,7 +56,7 @@ class ZooKeeperDriver:
     async def read(self, key: str) -> Entry:
         # These are answered in order. If the node is replaced in between, the marker is the old one and a write fails.
         _, markers, node = await asyncio.gather(self._sync(key), self._children(key), self._get(key))
-        return self._decode(key, *node, min(markers, default=None)) if node else Entry(key)
+        return self._decode(key, node, min(markers, default=None))
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
         key, data = entry.key, encode(value)
@@ -76,7 +77,7 @@ class ZooKeeperDriver:
         results = await self._call(key, commit)
         error = next((r for r in results if isinstance(r, Exception) and not isinstance(r, _NOT_ATTEMPTED)), None)
         if error is None:
-            return self._decode(key, data, results[-1], marker)
+            return self._decode(key, (data, results[-1]), marker)
         if isinstance(error, exceptions.NoNodeError) and not entry.revision:
             folder = key.rpartition("/")[0]
             await self._call(folder, lambda kazoo: kazoo.ensure_path_async(f"/{folder}"))
@@ -120,10 +121,13 @@ class ZooKeeperDriver:
             batch, remaining = remaining[:_BATCH], remaining[_BATCH:]
             for key, node in zip(batch, await asyncio.gather(*(self._get(key, watcher) for key in batch)), strict=True):
                 with suppress(StoreRejected):
-                    entries.append(self._decode(key, *node, None) if node else Entry(key))
+                    entries.append(self._decode(key, node, None))
         return entries
 
-    def _decode(self, key: str, data: bytes | None, stat: ZnodeStat, marker: str | None) -> Entry:
+    def _decode(self, key: str, node: _Node | None, marker: str | None) -> Entry:
+        if node is None:
+            return Entry(key)
+        data, stat = node
         entry = self._layout.decode(key, stat.mzxid, data or b"")
         written_at = datetime.fromtimestamp(stat.last_modified, UTC)  # the server's clock is the more reliable one
         return entry._replace(written_at=written_at, native=_Version(stat.version, marker))
@@ -146,10 +150,8 @@ class ZooKeeperDriver:
     async def _children(self, key: str, watcher: _Watcher | None = None) -> list[str]:
         return await self._call(key, lambda kazoo: kazoo.get_children_async(f"/{key}", watcher)) or []
 
-    async def _get(self, key: str, watcher: _Watcher | None = None) -> tuple[bytes | None, ZnodeStat] | None:
-        node: tuple[bytes | None, ZnodeStat] | None = await self._call(
-            key, lambda kazoo: kazoo.get_async(f"/{key}", watcher)
-        )
+    async def _get(self, key: str, watcher: _Watcher | None = None) -> _Node | None:
+        node: _Node | None = await self._call(key, lambda kazoo: kazoo.get_async(f"/{key}", watcher))
         return node
 
     async def _call(self, key: str, send: Callable[[KazooClient], object]) -> Any:

@@ -135,9 +135,9 @@ async def test_watch_recovers_from_a_lost_connection(new_store: Callable[[], Rec
     with new_store().watch_record("a", hints.append):
         await eventually(lambda: hints, timeout=20)
         await eventually(lambda: proxy.commands)
-        hints.clear()
+        accepted = proxy.accepted
         proxy.cut()
-        await eventually(lambda: hints, timeout=20)
+        await eventually(lambda: proxy.accepted > accepted, timeout=20)
         await asyncio.sleep(0.5)
         hints.clear()
         assert await writer.write_record("a", "1", expected=None, timeout=10)
