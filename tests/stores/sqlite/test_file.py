@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import sqlite3
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -140,15 +141,18 @@ async def test_waiter_follows_a_deleted_file(store: SqliteStore, path: Path) -> 
     await holder.release()
 
 
-async def test_tokens_rise_when_the_wall_clock_steps_back(store: SqliteStore, path: Path) -> None:
-    async with FencedLock(store, "stock") as first:
-        pass
-    hour = 3600 * 10**6
-    execute(path, f"UPDATE last_token SET token = token + {hour}")  # as if the clock had been an hour ahead
-    async with FencedLock(store, "stock") as second:
-        pass
-    async with FencedLock(SqliteStore(path), "stock") as third:
-        assert first.token + hour < second.token < third.token
+async def test_steps_of_the_wall_clock_affect_neither_expiry_nor_tokens(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with FencedLock(store, "stock", ttl=LONG):
+        tomorrow = time.time() + 86400
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: tomorrow)
+            assert await Lease(SqliteStore(path), "stock").try_acquire() is None
+            async with FencedLock(store, "orders") as earlier:
+                pass
+    async with FencedLock(SqliteStore(path), "orders") as later:
+        assert later.token > earlier.token >= int(tomorrow) * 10**6
 
 
 async def test_reboot_frees_locks_and_reservations_but_keeps_records(store: SqliteStore, path: Path) -> None:
