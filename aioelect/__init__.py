@@ -5,7 +5,8 @@ A pytest plugin comes with this package, so pytest would otherwise rewrite its a
 
 from aioelect._arguments import aclose
 from aioelect._election.elector import Elector
-from aioelect._election.observe import Leader, LeaderChanged, TermEnded, TermStarted
+from aioelect._election.events import LeaderChanged, TermEnded, TermStarted
+from aioelect._election.leader import Leader
 from aioelect._group.partitions import Partition, Partitions
 from aioelect._lock import FencedLock, Lease, Semaphore
 from aioelect._protocols import Term

@@ -2,18 +2,20 @@
 
 import inspect
 from collections.abc import Iterable
+from typing import TypedDict, Unpack, cast
 
 import redis
 from redis.asyncio import Redis, RedisCluster
 
-from aioelect._core.release import wait_for_releases
+from aioelect._core.admission import Priority
+from aioelect._core.traffic import traffic_of
 from aioelect._core.settings import Settings, TokenSource
 from aioelect._core.store import LimitedStore, Store
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError
 from aioelect.events import Kind, Listener
-from aioelect.metrics import default_listeners
+from aioelect.metrics import with_default_metrics
 from aioelect.stores._urls import from_url, stores_at
 from aioelect.stores.redis import store_for, stores_of
 
@@ -22,45 +24,55 @@ StoreLike = str | Redis | RedisCluster | Store
 _SHUTDOWN_TIMEOUT = 8.0  # Kubernetes gives a pod 30 s for its whole shutdown, and Docker 10 s
 
 
+class _Options(TypedDict, total=False):
+    """The settings that a class chooses itself."""
+
+    permits: int
+    metadata: str
+    announce: bool
+    priority: Priority
+    auto_renew: bool
+    expire_on_overrun: bool
+
+
 def make_settings(
     store: StoreLike,
     name: str,
     kind: Kind,
     *,
     ttl: Duration,
-    identity: str | None,
-    prefix: str | None,
-    tokens: TokenSource | None,
-    listeners: Iterable[Listener] | None,
+    identity: str | None = None,
+    prefix: str | None = None,
+    tokens: TokenSource | None = None,
+    listeners: Iterable[Listener] | None = None,
     min_hold: Duration = 0.0,
     shutdown_timeout: Duration | None = 0.0,
-    metadata: str | None = None,
-    permits: int = 1,
+    **options: Unpack[_Options],
 ) -> Settings:
-    """Check the arguments, and fill in their defaults."""
+    """Validate the user's arguments, and fill in their defaults."""
     ttl = validation.seconds("ttl", ttl, minimum=0.1, maximum=86400)
     min_hold = validation.seconds("min_hold", min_hold)
     if min_hold > ttl:
         raise validation.invalid_argument("min_hold", min_hold, f"at most the ttl, {ttl:g} s")
     opened = open_store(store, prefix)
-    if not isinstance(store, (Redis, RedisCluster)) and isinstance(opened, LimitedStore):
-        opened.check_ttl(ttl)
+    if issubclass(type(opened), LimitedStore):  # unlike isinstance() with a protocol, this is cached
+        cast(LimitedStore, opened).check_ttl(ttl)
     if tokens is not None:
         validation.function("tokens", tokens)
     if shutdown_timeout is None:
         shutdown_timeout = min(ttl, _SHUTDOWN_TIMEOUT)
     return Settings(
         opened,
+        traffic_of(opened),
         validation.name("name", name),
         kind,
         ttl,
         identity=None if identity is None else validation.text("identity", identity),
-        listeners=default_listeners() if listeners is None else _check_listeners(listeners),
+        listeners=with_default_metrics(() if listeners is None else _check_listeners(listeners)),
         tokens=tokens,
         min_hold=min_hold,
         shutdown_timeout=validation.seconds("shutdown_timeout", shutdown_timeout),
-        metadata=metadata,
-        permits=permits,
+        **options,
     )
 
 
@@ -86,7 +98,7 @@ async def aclose(store: StoreLike) -> None:
     """Close the connections that aioelect has opened for a URL, client or store in the running event loop.
 
     This is optional: they close by themselves when they are unused, and at the end of `asyncio.run()`. It first waits
-    up to 2 s for releases that are under way. Your own client stays open, and you may use it with aioelect again.
+    for the releases that are under way. Your own client stays open, and you may use it with aioelect again.
 
     Examples:
         >>> await aclose(redis)
@@ -96,7 +108,7 @@ async def aclose(store: StoreLike) -> None:
     else:
         stores = list[Store](stores_of(store) if isinstance(store, (Redis, RedisCluster)) else [open_store(store)])
     for opened in stores:
-        await wait_for_releases(opened)
+        await traffic_of(opened).in_this_loop().releases.wait()
     for opened in stores:
         await opened.aclose()
 

@@ -13,7 +13,7 @@ from aioelect._core.settings import Settings, TokenSource
 from aioelect._protocols import Term
 from aioelect._util import validation
 from aioelect._util.validation import Duration
-from aioelect.errors import ConfigurationError, NotAcquired, NotHeld
+from aioelect.errors import NotAcquired, NotHeld, UsageError
 from aioelect.events import Listener
 
 P = ParamSpec("P")
@@ -35,7 +35,7 @@ class BaseLock:
         return f"<{type(self).__name__} {self._settings.name!r} ttl={self._settings.ttl:g} wait={self._wait}>"
 
     async def acquire(self) -> Term:
-        """Take the lock without a block. It is renewed until you call `await term.release()`.
+        """Acquire the lock without a block, and hold it until you call `await term.release()`.
 
         If the lock is lost, your code is not cancelled, so call `term.check()` before each write. A call that fails or
         is cancelled leaves no lock behind, or at worst one that expires after a ttl.
@@ -43,7 +43,8 @@ class BaseLock:
         Raises:
             NotAcquired: others had the lock for the whole `wait`.
             StoreUnavailable: the store gave no usable answer in that time.
-            StoreRejected: the store refuses.
+            StoreRejected: the store rejected the request, for example because of bad credentials.
+            UsageError: this task already holds the lock, and would wait forever.
 
         Examples:
             >>> term = await FencedLock(redis, "migration").acquire()
@@ -52,6 +53,23 @@ class BaseLock:
         """
         self._check_named()
         return await acquire(self._settings, self._wait)
+
+    async def try_acquire(self) -> Term | None:
+        """Like `acquire()`, but make a single attempt, and return None if somebody else holds the lock.
+
+        Raises:
+            StoreError: the store didn't answer, or rejected the request.
+
+        Examples:
+            >>> if term := await FencedLock(redis, "migration").try_acquire():
+            ...     await term.release()
+            True
+        """
+        self._check_named()
+        try:
+            return await acquire(self._settings, 0)
+        except NotAcquired:
+            return None
 
     async def __aenter__(self) -> Term:
         """Take the lock as `acquire()` does. If it is lost, the block is cancelled."""
@@ -65,6 +83,7 @@ class BaseLock:
 
         Raises:
             LeaseLost: the lock was lost while the block ran.
+            UsageError: another task entered the block, and this object has several blocks open.
         """
         return await self._blocks.exit(exc)
 
@@ -85,7 +104,7 @@ class BaseLock:
 
     def _check_named(self) -> None:
         if self._make_name:
-            raise ConfigurationError("name is a function, which works only in a decorator: pass a str", reason="name")
+            raise UsageError("name is a function, which works only in a decorator: pass a str", reason="name")
 
 
 class FencedLock(BaseLock):
@@ -99,17 +118,17 @@ class FencedLock(BaseLock):
         name: what you lock: 1 to 200 bytes, without braces or control characters. In a decorator it may be a function
             of the call's arguments.
         ttl: how long the lock outlives a crash, 0.1 s to 24 h.
-        wait: how long to try. 0 tries once; None waits as long as it takes. A request that is under way is not cut
-            short, so a silent store can add a few seconds.
+        wait: how long to try. 0 tries once; None waits as long as it takes. The first attempt is always made, and
+            a request is never cut short, so a call can take longer while the store is overloaded or silent.
         min_hold: keep the name taken for at least this long, even if you release it sooner; at most `ttl`.
         identity: the name of this instance, as others see it. Default: host name and process id.
         prefix: what the Redis keys begin with. Default: "aioelect". A store object takes its own prefix.
         tokens: an async function that takes the name and returns a token higher than all before, such as
             `aioelect.fencing.PostgresSequence`. Default: the store makes the tokens.
-        listeners: functions that get each of the `aioelect.events`. They replace the default, the Prometheus metrics.
+        listeners: functions that get each of the `aioelect.events`. They are called in addition to the metrics.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> async with FencedLock(redis, "stock:SKU-001", ttl=10, wait=5) as term:
@@ -148,10 +167,19 @@ class FencedLock(BaseLock):
         super().__init__(settings, wait, make_name)
 
 
-class Lease(FencedLock):
-    """A lock that you try once, without waiting if somebody else has it.
+class Lease(BaseLock):
+    """A claim on a name for a limited time. Unlike a `FencedLock`, it is never renewed unless you call `term.renew()`.
 
-    The arguments are those of `FencedLock`, with `wait=0`. The idea is from Gray and Cheriton, "Leases" (1989).
+    The term is valid for 0.8 ttl from the acquisition or the last renewal. An `async with` block is cancelled at that
+    deadline, and raises `LeaseLost`. After `acquire()` or `try_acquire()`, nothing cancels the caller. The idea is from
+    Gray and Cheriton, "Leases" (1989).
+
+    Args:
+        wait: how long to keep trying, in seconds or as a timedelta. The default is a single attempt.
+        store, name, ttl, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`.
+
+    Raises:
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> if term := await Lease(redis, "report", ttl=60).try_acquire():
@@ -166,53 +194,42 @@ class Lease(FencedLock):
         name: str | Callable[..., str],
         *,
         ttl: Duration = 15.0,
+        wait: Duration | None = 0.0,
         min_hold: Duration = 0.0,
         identity: str | None = None,
         prefix: str | None = None,
         tokens: TokenSource | None = None,
         listeners: Iterable[Listener] | None = None,
     ) -> None:
-        super().__init__(
+        name, make_name = (_BY_ARGUMENTS, name) if callable(name) else (name, None)
+        settings = make_settings(
             store,
             name,
+            "lock",
             ttl=ttl,
-            wait=0,
             min_hold=min_hold,
             identity=identity,
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
+            auto_renew=False,
         )
-
-    async def try_acquire(self) -> Term | None:
-        """Try once, and return None if somebody else has the lock.
-
-        The lock is not renewed for you: call `term.renew()` within 0.8 ttl, and `term.release()` when you are done. A
-        call that fails or is cancelled leaves no lock behind, or at worst one that expires after a ttl.
-
-        Raises:
-            StoreError: the store didn't answer, or refused.
-        """
-        self._check_named()
-        try:
-            term = await acquire(self._settings, 0)
-        except NotAcquired:
-            return None
-        term.stop_renewing()
-        return term
+        super().__init__(settings, wait, make_name)
 
 
 class Semaphore(BaseLock):
     """At most `permits` holders at a time, across all instances: for API calls, licences or heavy jobs.
 
     Each permit is a lock with its own tokens, and `term.permit` is its number. A lock of the same name is independent.
+    Permits are renewed while you hold them. Many tasks may share one object, but an async generator or a streaming
+    response needs an object of its own, because it may be finished by another task.
 
     Args:
         permits: 1 to 1000. If instances disagree during a deploy, the larger number applies.
         store, name, ttl, wait, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> async with Semaphore(redis, "llm-api", permits=20, wait=30) as term:

@@ -70,20 +70,22 @@ class Term(Protocol):
         Raises:
             LeaseLost: the lock is lost. Your work is cancelled, too.
             NotHeld: you have released the lock.
-            StoreError: this try failed. The term stays valid until its deadline.
+            StoreError: this attempt failed. The term stays valid until its deadline.
         """
 
     async def release(self) -> bool:
         """Cancel and await the tasks of `start_soon()`, wait for `to_thread()`, then release. Safe to repeat.
 
-        The store gets 2 s to answer; after that, the lock is left to expire. A cancellation is raised only afterwards.
+        It waits up to 2 s for the store, and a slower release finishes in the background. If that fails, the lock is
+        left to expire. A cancellation is raised only after the wait.
+
         Don't call this in a task that the work waits for, such as a `TaskGroup` child: each would wait for the other.
 
         Returns:
-            False if the lock had been lost.
+            False if the lock had been lost, or if this is a forked child, which holds none of its parent's locks.
 
         Raises:
-            ConfigurationError: called by an elector's work, by a task of `start_soon()`, or while another task is in
+            UsageError: called by an elector's work, by a task of `start_soon()`, or while another task is in
                 the lock's block. Use `resign()` there.
             Exception: the first error of a task of `start_soon()`.
         """
@@ -129,5 +131,5 @@ class Term(Protocol):
             missed: whether to skip the steps that fell due while your code ran, or to catch up on them.
 
         Raises:
-            ConfigurationError: an argument is refused.
+            ConfigurationError: an argument is invalid.
         """

@@ -3,6 +3,8 @@
 No message or attribute contains an owner value or a password.
 """
 
+from typing import Literal
+
 __all__ = [
     "AioelectError",
     "ConfigurationError",
@@ -15,6 +17,9 @@ __all__ = [
     "StoreUnavailable",
     "UsageError",
 ]
+
+
+LossReason = Literal["expired", "taken", "overrun"]
 
 
 class AioelectError(Exception):
@@ -60,6 +65,8 @@ class LeaseLost(AioelectError):
         reason: "expired" if no renewal was confirmed in time, "taken" if the store said that the lock is not yours,
             "overrun" if cancelled work kept running for a whole ttl.
     """
+
+    reason: LossReason
 
 
 class NotHeld(AioelectError):

@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import Literal
 
 from aioelect._protocols import Term
-from aioelect.errors import LeaseLost, StoreError
+from aioelect.errors import LeaseLost, LossReason, StoreError
 
 __all__ = [
     "Acquired",
@@ -34,6 +34,7 @@ __all__ = [
 ]
 
 Kind = Literal["lock", "semaphore", "election", "partition", "job"]
+EndReason = Literal["released"] | LossReason
 Outcome = Literal["succeeded", "failed", "timed out", "interrupted", "crashed"]
 Request = Literal["acquire", "renew", "release", "holder", "record"]
 
@@ -109,7 +110,7 @@ class Ended(Event):
 
     term: Term
     held: float
-    reason: str
+    reason: EndReason
     already_lost: bool
 
 

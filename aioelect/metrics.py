@@ -1,4 +1,4 @@
-"""Prometheus metrics. Unless you pass `listeners`, they go to prometheus-client's default registry."""
+"""Prometheus metrics. By default they go to prometheus-client's default registry."""
 
 import os
 import threading
@@ -18,7 +18,7 @@ from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect.errors import ConfigurationError
 
-__all__ = ["Metrics", "MultiProcessCollector"]
+__all__ = ["Metrics", "MultiProcessCollector", "disable_default_metrics"]
 
 _IS_LEADER = "leader_election_is_leader"
 _IS_LEADER_HELP = "1 while this instance leads, else 0."
@@ -32,6 +32,8 @@ _RUN_OUTCOMES = ("succeeded", "failed", "timed out", "crashed")
 
 class Metrics:
     """A listener that keeps Prometheus metrics. Several on one registry share them.
+
+    You need it only to choose the registry or the labels. Among the `listeners`, it replaces the default metrics.
 
     Elections and partitions are labelled with their name. All locks share the label "_locks", since you may have one
     for each order; likewise "_semaphores" and "_jobs". Beyond 500 labels, new ones count as "_other".
@@ -86,9 +88,24 @@ class MultiProcessCollector(multiprocess.MultiProcessCollector):
                 yield gauge
 
 
+def disable_default_metrics() -> None:
+    """Turn off the default metrics for all locks, electors and schedulers that this process constructs from now on.
+
+    Call it before you construct the first, and nothing is registered. A `Metrics` among the `listeners` still works.
+    """
+    _disabled.set()
+
+
+def with_default_metrics(listeners: tuple[events.Listener, ...]) -> tuple[events.Listener, ...]:
+    """Add the default metrics to the user's listeners, unless they are turned off or replaced."""
+    if _disabled.is_set() or any(isinstance(listener, Metrics) for listener in listeners):
+        return listeners
+    return _default_metrics() + listeners
+
+
 @cache
-def default_listeners() -> tuple[events.Listener, ...]:
-    """Return the listeners of a lock that was given none. Trouble with metrics must not keep it from working."""
+def _default_metrics() -> tuple[events.Listener, ...]:
+    """A problem with metrics must not keep a lock from working."""
     try:
         return (Metrics(),)
     except ConfigurationError as error:
@@ -237,5 +254,6 @@ class _ElectionSeries(_Series):
         self._is_leader.set(self._leaders())  # other workers read this from a file, and can't call the function
 
 
+_disabled = threading.Event()
 _mutex = threading.Lock()
 _registered: WeakKeyDictionary[CollectorRegistry, _Families] = WeakKeyDictionary()

@@ -90,7 +90,7 @@ class Lock(RedisPyLock):
         super().__init__(redis, name, timeout, sleep, blocking, blocking_timeout, thread_local)
         self.raise_on_release_error = raise_on_release_error  # redis-py 5 doesn't have it
         ttl = validation.seconds("timeout", timeout or 15.0, minimum=0.1, maximum=86400)
-        defaults = make_settings(redis, "any", "lock", ttl=ttl, identity=None, prefix=None, tokens=None, listeners=None)
+        defaults = make_settings(redis, "any", "lock", ttl=ttl)
         key = _encode(redis, name).decode()
         self._connections = store_for(redis, "aioelect").connections
         self._store = _block_stores.setdefault((self._connections, sleep), RedisPyStore(self._connections, sleep))
@@ -126,15 +126,13 @@ class Lock(RedisPyLock):
         # out of the local queue, and its key outlives the term.
         value = None if token is None else _encode(self.redis, token)
         store = RedisPyStore(self._connections, self.sleep if sleep is None else sleep, value)
-        settings = dataclasses.replace(self._settings, store=store)
+        settings = dataclasses.replace(self._settings, store=store, auto_renew=self._renew)
         try:
             with self._translating():
                 term = await acquire(settings, self._wait(blocking, blocking_timeout))
         except LockHeld:
             return False
         store.detached = True
-        if not self._renew:
-            term.stop_renewing()
         self._begin(term, store)
         return True
 

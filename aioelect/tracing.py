@@ -26,9 +26,8 @@ class Tracing:
         tracer_provider: by default, OpenTelemetry's global one.
 
     Examples:
-        >>> from aioelect.metrics import Metrics
         >>> from aioelect.tracing import Tracing
-        >>> lock = FencedLock(redis, "stock", listeners=[Metrics(), Tracing()])
+        >>> lock = FencedLock(redis, "stock", listeners=[Tracing()])
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:

@@ -1,82 +1,106 @@
-"""`Campaign`: take a lock, run work under it, and do so again when the term ends."""
+"""`Campaign`: acquire a lock, run work under it, and do so again when the term ends."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import TypeVar
 
 import anyio
 
 from aioelect._core import timing
 from aioelect._core.acquire import acquire
-from aioelect._core.cancel import Canceller
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._util import clock
-from aioelect._util.tasks import Signal, current_task, join, spawn
-from aioelect.errors import AioelectError, ConfigurationError, StaleToken, StoreUnavailable
+from aioelect._util.cancel import Interrupter
+from aioelect._util.tasks import Signal, join
+from aioelect.errors import AioelectError, ConfigurationError, StaleToken, StoreError, StoreUnavailable
 from aioelect.events import CampaignChanged
 
 R = TypeVar("R")
 
 
 class Campaign:
-    """One instance's bid for one name, until `stop()`."""
+    """One instance's bid for one name, until `drain()` or `abort()`."""
 
-    def __init__(self, settings: Settings, *, reached: bool = False) -> None:
+    def __init__(
+        self, settings: Settings, *, reached: bool = False, on_failure: Callable[[], None] = lambda: None
+    ) -> None:
         self.term: LockTerm | None = None  # from its grant until its release is done
         self.changed = Signal()
-        self.stopped = False
-        self.retry = Retry(settings, "acquire", persistent=True, reached=reached)
         self._settings = settings
-        self._waiting: Canceller | None = None
+        self._on_failure = on_failure
+        self._retry = Retry(settings, "acquire", persistent=True, reached=reached)
+        self._interrupter = Interrupter(timing.grace(settings.ttl, lost=True))
+        self._failures = 0  # of the work or the token source, in a row
+        self._first_failure_at = self._last_failure_at = 0.0
 
-    def stop(self) -> None:
-        """Begin no new term, and resign from the present one."""
-        self.stopped = True
-        if self._waiting:
-            self._waiting.start(timing.grace(self._settings.ttl, lost=True))
+    @property
+    def stopped(self) -> bool:
+        """Whether `drain()` or `abort()` has been called."""
+        return self._interrupter.stopped
+
+    def failing_for(self) -> float:
+        """Return for how many seconds this instance has kept failing to acquire the lock or to run the work."""
+        if self.term and self.term.overran:
+            return math.inf
+        return max(self._last_failure_at - self._first_failure_at, clock.now() - self._retry.failing_since)
+
+    def terms(self) -> list[LockTerm]:
+        """Return the current term, if there is one."""
+        return [term] if (term := self.term) else []
+
+    def store_error(self) -> StoreError | None:
+        """Return why the last attempt to acquire the lock failed, if it did."""
+        return self._retry.error
+
+    def drain(self) -> None:
+        """Begin no new term, and give the work of the current one `shutdown_timeout` to finish."""
+        self._interrupter.stop()
         if self.term:
-            self.term.resign()
+            self.term.drain()
+
+    def abort(self) -> None:
+        """Begin no new term, and cancel the work of the current one."""
+        self._interrupter.stop()
+        if self.term:
+            self.term.abort()
 
     async def run(self, work: Callable[[LockTerm], Awaitable[R]], *, forever: bool) -> R | None:
-        """Run the work in each term, until `stop()`. Unless `forever`, its result or error ends the campaign, too."""
-        ttl, pause, failures = self._settings.ttl, 0.0, 0
+        """Run the work in each term. Unless `forever`, its result or error ends the campaign."""
+        ttl, pause = self._settings.ttl, 0.0
         with self.reported():
             while term := await self.win(after=pause):
                 began = clock.now()
                 with self.leading(term):
                     results = await _lead(term, work)
+                if not term.error or clock.now() - began > ttl:
+                    self._forget_failures()
                 if term.loss:
                     pause = 0.0
                 elif term.error:
-                    if _is_final(term, forever=forever):
+                    if _is_final(term.error, forever=forever):
                         raise term.error
-                    failures = 1 if clock.now() - began > ttl else failures + 1
-                    pause = timing.backoff(ttl, failures)
+                    self._note_failure()
+                    pause = timing.backoff(ttl, self._failures)
                 elif results and not forever:
                     return results[0]
                 else:
                     pause = timing.resign_pause(ttl)
         return None
 
-    async def win(self, *, after: float = 0.0) -> LockTerm | None:
-        """Pause, then wait for a term. Return None if the campaign is stopped first."""
-        if self.stopped:
+    async def win(self, *, after: float = 0.0, wait: float | None = None) -> LockTerm | None:
+        """Pause, then wait for a term. Return None if the campaign is stopped first. For `wait`, see `acquire()`."""
+        term = None
+        if not self.stopped:
+            with self._interrupter.interruptible():
+                term = await self._acquire(after, wait)
+        if term and self.stopped:
+            await term.end()
             return None
-        waiting = self._waiting = Canceller(current_task())
-        try:
-            term = await self._acquire(after)
-        except BaseException as error:
-            if waiting.close() and isinstance(error, asyncio.CancelledError):
-                return None
-            raise
-        finally:
-            self._waiting = None
-        waiting.close()
-        return await self._unless_stopped(term)
+        return term
 
     @contextmanager
     def reported(self) -> Iterator[None]:
@@ -90,9 +114,9 @@ class Campaign:
 
     @contextmanager
     def leading(self, term: LockTerm) -> Iterator[None]:
-        """Show a term as the present one."""
+        """Make a term the current one."""
         self.term = term
-        term.call_when_over(self.changed.notify)
+        term.on_state_change = self.changed.notify
         self.changed.notify()
         try:
             yield
@@ -100,20 +124,27 @@ class Campaign:
             self.term = None
             self.changed.notify()
 
-    async def _acquire(self, pause: float) -> LockTerm:
+    async def _acquire(self, pause: float, wait: float | None) -> LockTerm:
         while True:
-            await anyio.sleep(pause)  # anyio loads its backend at first use, which must not delay a hand-over
+            await anyio.sleep(pause)  # anyio loads its backend at first use, which must not delay a handover
             try:
-                return await acquire(self._settings, None, self.retry)
-            except StoreUnavailable as error:  # our token source has failed, and that of another instance may work
-                self.retry.failed(error)
+                return await acquire(self._settings, wait, self._retry)
+            except StoreUnavailable as error:
+                if wait is not None:
+                    raise
+                self._retry.failed(error)  # our token source has failed, and that of another instance may work
+                self._note_failure()
                 pause = timing.resign_pause(self._settings.ttl)
 
-    async def _unless_stopped(self, term: LockTerm) -> LockTerm | None:
-        if not self.stopped:
-            return term
-        await term.release()
-        return None
+    def _note_failure(self) -> None:
+        self._last_failure_at = clock.now()
+        if not self._failures:
+            self._first_failure_at = self._last_failure_at
+        self._failures += 1
+        self._on_failure()
+
+    def _forget_failures(self) -> None:
+        self._failures, self._last_failure_at = 0, self._first_failure_at
 
 
 async def call_work(work: Callable[[LockTerm], Awaitable[R] | AsyncIterator[None]], term: LockTerm) -> R | None:
@@ -132,41 +163,28 @@ async def call_work(work: Callable[[LockTerm], Awaitable[R] | AsyncIterator[None
     return await started
 
 
-async def _lead(term: LockTerm, work: Callable[[LockTerm], Awaitable[R]]) -> list[R | None]:
-    """Run the work, and end the term. The list has the work's result if it returned without being asked to."""
-    results: list[R | None] = []
+async def _lead(term: LockTerm, work: Callable[[LockTerm], Awaitable[R]]) -> list[R]:
+    """Run the work in the term's task group, and end the term. Return its result, if it finished without being asked."""
+    results: list[R] = []
 
-    async def supervise() -> None:
-        # The work has a task of its own, because the group's cancellation would interrupt every await of its clean-up.
-        task = term.start_task(partial(work, term))
-        await join(task, on_cancel=term.stop)
-        if term.stopping:
-            return
-        if task.cancelled():
-            term.fail(AioelectError(f"the work of {term.name!r} was cancelled, but not by aioelect", name=term.name))
-        else:
-            results.append(task.result())
-            term.stop()
+    async def run_work() -> None:
+        results.append(await work(term))
 
-    async def run_group() -> None:
-        async with anyio.create_task_group() as group:
-            group.start_soon(supervise)
-            await term.wait_invalid()
-            group.cancel_scope.cancel()
-
-    # Not in the caller's task: a group that cancels itself can swallow a cancellation that comes at the same time.
-    group_task = spawn(run_group())
     try:
-        await join(group_task, on_cancel=term.stop)
-    finally:
-        term.stop()
-        await term.wait_ended()
-    group_task.result()
+        await join(term.start_task(run_work), on_cancel=term.abort)
+    except asyncio.CancelledError:
+        await term.end()
+        raise
+    if term.stopping:
+        results.clear()
+    elif not results:
+        term.fail(AioelectError(f"the work of {term.name!r} was cancelled, but not by aioelect", name=term.name))
+    await term.finish()
     return results
 
 
-def _is_final(term: LockTerm, *, forever: bool) -> bool:
-    match term.error:
+def _is_final(error: BaseException, *, forever: bool) -> bool:
+    match error:
         case StaleToken():
             return False  # a newer holder has written, which is a loss
         case ConfigurationError(reason="work"):

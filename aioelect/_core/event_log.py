@@ -1,29 +1,41 @@
-"""The log lines of events."""
+"""The log lines of events. An outage affects every lock of a store, but is logged only a few times."""
 
 import logging
+from weakref import WeakKeyDictionary
 
 from aioelect import events
+from aioelect._util import clock
 from aioelect._util.log import logger
 
+_BURST = 3
+_WINDOW = 60.0
 
-def log_event(event: events.Event) -> None:
-    """Log an event, if it is worth a line."""
-    name = event.name
+# By store and by type of message: when the current window began, and how many lines it has had.
+_windows: WeakKeyDictionary[object, dict[object, tuple[float, int]]] = WeakKeyDictionary()
+
+
+def log_event(event: events.Event, source: object) -> None:
+    """Log an event, if it is worth a line. `source` stands for the store."""
+    name, topic = event.name, (type(event), event.kind)
     routine = logging.INFO if event.kind in ("election", "partition") else logging.DEBUG
     match event:
         case events.Acquired():
             logger.log(routine, "%s: acquired by %s after %.3f s", name, event.term.identity, event.waited)
         case events.Ended(already_lost=True):
-            logger.warning("%s: the lock was already gone when its work ended, after %.3f s", name, event.held)
+            message = "%s: the lock was already gone when its work ended, after %.3f s"
+            log_throttled(source, topic, logging.WARNING, message, name, event.held)
         case events.Ended():
             logger.log(routine, "%s: the term ended after %.3f s (%s)", name, event.held, event.reason)
         case events.RequestFailed():
-            level = logging.WARNING if event.failures == 1 else logging.DEBUG  # one warning for each outage
-            logger.log(level, "%s: the %s request failed: %s", name, event.request, event.error)
+            line = "%s: the %s request failed: %s", name, event.request, event.error
+            if event.failures == 1:
+                log_throttled(source, event.error.reason, logging.WARNING, *line)
+            else:
+                logger.debug(*line)
         case events.Lost():
-            logger.warning("%s", event.error)
+            log_throttled(source, (topic, event.error.reason), logging.WARNING, "%s", event.error)
         case events.WorkFailed():
-            logger.error("%s: the work raised", name, exc_info=event.error)
+            logger.error("%s: the work raised an exception", name, exc_info=event.error)
         case events.WorkOverran():
             logger.error("%s: the work is still running a ttl after it was cancelled", name)
         case events.JobEnded(outcome="succeeded"):
@@ -32,3 +44,15 @@ def log_event(event: events.Event) -> None:
             level, then = (logging.ERROR, "giving up") if event.final else (logging.WARNING, "will try again")
             message = "%s: attempt %d of the run due at %s: %s, %s"
             logger.log(level, message, name, event.attempt, event.due, event.outcome, then, exc_info=event.error)
+
+
+def log_throttled(source: object, topic: object, level: int, message: str, *args: object) -> None:
+    """Log the first few lines of a minute about one topic at `level`, and the rest at DEBUG."""
+    windows, now = _windows.setdefault(source, {}), clock.now()
+    began, count = windows.get(topic, (now, 0))
+    if now - began >= _WINDOW:
+        began, count = now, 0
+    windows[topic] = began, count + 1
+    if count == _BURST - 1:
+        message += " (similar messages are logged at DEBUG level for up to a minute)"
+    logger.log(level if count < _BURST else logging.DEBUG, message, *args)

@@ -1,23 +1,46 @@
 """Reading and changing the records of a store."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 
-from aioelect._core.store import RecordStore, Store
+from aioelect._core.settings import Settings
+from aioelect._core.store import Hint, RecordStore, Store
 from aioelect.errors import ConfigurationError
 
 
 def record_store(store: Store, feature: str) -> RecordStore:
-    """Return the store, or refuse a feature that needs records."""
+    """Return the store, or raise ConfigurationError if it doesn't keep the records that a feature needs."""
     if not isinstance(store, RecordStore):
         message = f"{feature} needs a store that keeps records, and {type(store).__name__} doesn't"
-        raise ConfigurationError(f"{message}: use Redis, PostgresStore, EtcdStore or KubernetesStore", reason="store")
+        raise ConfigurationError(f"{message}: use another, such as Redis or PostgresStore", reason="store")
     return store
 
 
-async def update_record(store: RecordStore, name: str, change: Callable[[str | None], str], *, timeout: float) -> str:
-    """Replace a record by `change(record)`, starting over if somebody else writes in between. Return the new one."""
-    while True:
-        old = await store.read_record(name, timeout=timeout)
-        new = change(old)
-        if new == old or await store.write_record(name, new, expected=old, timeout=timeout):
-            return new
+class Records:
+    """The records of a store, with admission control and timeouts."""
+
+    def __init__(self, settings: Settings, feature: str) -> None:
+        self._settings = settings
+        self._store = record_store(settings.store, feature)
+
+    async def read(self, name: str) -> str | None:
+        """Return a record, or None if it is missing."""
+        async with self._settings.request() as request:
+            return await self._store.read_record(name, timeout=request.timeout)
+
+    async def write(self, name: str, value: str, *, expected: str | None) -> bool:
+        """Write a record if it is still `expected`, and return whether it was."""
+        async with self._settings.request() as request:
+            return await self._store.write_record(name, value, expected=expected, timeout=request.timeout)
+
+    async def update(self, name: str, change: Callable[[str | None], str]) -> str:
+        """Replace a record by `change(record)`, and start over after a conflicting write. Return the new record."""
+        while True:
+            old = await self.read(name)
+            new = change(old)
+            if new == old or await self.write(name, new, expected=old):
+                return new
+
+    def watch(self, name: str, hint: Hint) -> AbstractContextManager[object]:
+        """Call `hint` when a record may have changed."""
+        return self._store.watch_record(name, hint)

@@ -1,54 +1,101 @@
 """Freeing a name: at the end of a term, or to undo an acquisition."""
 
 import asyncio
-from collections.abc import Coroutine
+import math
+from collections.abc import Callable
 
-from aioelect._core import timing
+from aioelect._core import nesting, timing
+from aioelect._core.admission import Priority
 from aioelect._core.settings import Settings
-from aioelect._core.store import Claim, Locking, Store
+from aioelect._core.store import Claim, Locking
+from aioelect._core.traffic import Request
 from aioelect._util import clock
-from aioelect._util.tasks import current_task, spawn
+from aioelect._util.tasks import current_task, wait_fully
 from aioelect.errors import StoreError, StoreRejected
 from aioelect.events import RequestFailed
 
-_TRIES = 3
-
-_releases: dict[asyncio.Task[object], Store] = {}
+_MAX_FAILURES = 3
 
 
-async def release(settings: Settings, store: Locking, claim: Claim, *, again: bool, keep: float = 0.0) -> bool:
-    """Free a claim within 2 s, or leave it to expire. Return False only if it was gone for certain."""
-    deadline = clock.now() + timing.RELEASE_TIMEOUT
-    for failures in range(_TRIES):
-        if failures:
-            await asyncio.sleep(timing.backoff(claim.ttl, failures))
-        timeout = (deadline - clock.now()) / (_TRIES - failures)
-        if timeout <= 0:
-            break
+class Release:
+    """The attempts to free one claim. If they all fail, the lock is left to expire.
+
+    On a responsive store, the caller's task makes the first attempt. Otherwise a background task takes over, which no
+    cancellation of the caller reaches, and which may finish after the caller has stopped waiting.
+
+    Args:
+        again, keep: see `Locking.release`.
+        on_gone: called if the store says that the claim didn't hold the name.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        store: Locking,
+        claim: Claim,
+        *,
+        again: bool,
+        keep: float = 0.0,
+        on_gone: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._settings = settings
+        self._store = store
+        self._claim = claim
+        self._again = again
+        self._keep = keep
+        self._on_gone = on_gone
+        self._first_sent_at = math.inf
+        self._failures = 0
+        self._finished = False
+
+    async def run(self) -> None:
+        """Release, and wait up to 2 s for that. A cancellation is raised only afterwards."""
+        wait_until = clock.now() + timing.RELEASE_TIMEOUT
+        traffic, first_timeout = self._settings.traffic, timing.FIRST_RELEASE_TIMEOUT
+        admission, releases = traffic.in_this_loop()
+        cancelled = None
+        responsive = admission.has_room(Priority.RELEASE) and traffic.timeout(0, self._claim.ttl) <= first_timeout
+        if responsive and not nesting.enclosing_lock_is_lost():
+            try:
+                with releases:
+                    await self._attempt()
+            except asyncio.CancelledError as error:
+                cancelled = error
+        if not self._finished:
+            task = releases.spawn(self._retry())
+            await wait_fully(lambda: _wait(task, wait_until))
+        if cancelled:
+            raise cancelled
+
+    async def _retry(self) -> None:
+        while not self._finished and clock.now() < self._first_sent_at + timing.RELEASE_TIMEOUT:
+            try:
+                if self._failures:
+                    await asyncio.sleep(timing.backoff(self._claim.ttl, self._failures))
+                await self._attempt()
+            except asyncio.CancelledError:  # a shutdown is cancelling all tasks, and the request may not have been sent
+                current_task().uncancel()
+
+    async def _attempt(self) -> None:
+        settings, is_first = self._settings, self._first_sent_at == math.inf
+        timeout = timing.FIRST_RELEASE_TIMEOUT if is_first else timing.request_timeout(settings.ttl)
         try:
-            # After a lost reply, "not yours" may be our own doing.
-            return await store.release(claim, again=again, keep=keep, timeout=timeout) or failures > 0
-        except asyncio.CancelledError:  # a shutdown is cancelling all tasks, and the request may not have been sent
-            current_task().uncancel()
+            async with Request(settings.traffic, settings.ttl, timeout, Priority.RELEASE, 0.0) as request:
+                self._first_sent_at = min(self._first_sent_at, request.sent_at)
+                held = await self._store.release(
+                    self._claim, again=self._again, keep=self._keep, timeout=request.timeout
+                )
         except StoreError as error:
-            settings.emit(RequestFailed(settings.name, settings.kind, "release", error, failures + 1))
-            if isinstance(error, StoreRejected):
-                break
-    return True
+            self._failures += 1
+            self._finished = isinstance(error, StoreRejected) or self._failures == _MAX_FAILURES
+            settings.emit(RequestFailed(settings.name, settings.kind, "release", error, self._failures))
+        else:
+            self._finished = True
+            if is_first and not held:  # otherwise an earlier attempt may have freed it
+                self._on_gone()
 
 
-def start_release(store: Store, releasing: Coroutine[object, None, object]) -> asyncio.Task[object]:
-    """Run a coroutine that ends with a release. It has its own task, so the caller's cancellation can't cut it off."""
-    task = spawn(releasing)
-    _releases[task] = store
-    task.add_done_callback(_releases.pop)
-    return task
-
-
-async def wait_for_releases(store: Store) -> None:
-    """Wait up to 2 s for the releases that are under way in this event loop."""
-    loop = asyncio.get_running_loop()
-    if tasks := [
-        task for task, its_store in _releases.copy().items() if its_store is store and task.get_loop() is loop
-    ]:
-        await asyncio.wait(tasks, timeout=timing.RELEASE_TIMEOUT)
+async def _wait(task: asyncio.Task[None], until: float) -> None:
+    # Waiting for a silent store would use up the grace period that the task needs for its own cleanup.
+    if not (task.done() or nesting.enclosing_lock_is_lost()) and (timeout := until - clock.now()) > 0:
+        await asyncio.wait({task}, timeout=timeout)

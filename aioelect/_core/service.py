@@ -1,90 +1,144 @@
-"""`run()`, `running()` and `stop()`, as electors, partitions and schedulers share them."""
+"""`Service`: how electors, partitions and schedulers are run, stopped and checked."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
+from typing import Protocol, TypeVar
 
-from aioelect._core.cancel import Canceller
+from aioelect._core.settings import Settings
+from aioelect._core.term import LockTerm
 from aioelect._util.log import logger
 from aioelect._util.tasks import join, spawn
-from aioelect.errors import ConfigurationError, StoreError
+from aioelect.errors import StoreError, UsageError
+from aioelect.health import Health
 
-_GRACE = 1.0  # if a driver swallows the activity's cancellation, it is repeated after this; the work sees only one
+R = TypeVar("R")
 
 
-class Runner:
-    """Runs one activity at a time. Its `stop` function lets the job in hand finish; cancelling it doesn't."""
+class Activity(Protocol):
+    """One run of a service, from its start to its end."""
 
-    def __init__(self, name: str) -> None:
-        self.error: Exception | None = None  # what has ended the activity in the background
-        self._name = name
+    def drain(self) -> None:
+        """Begin no new work, and give the work in progress `shutdown_timeout` to finish."""
+
+    def abort(self) -> None:
+        """Begin no new work, and cancel the work in progress."""
+
+    def terms(self) -> Sequence[LockTerm]:
+        """Return the terms of the user's work. Any thread may ask."""
+
+    def store_error(self) -> StoreError | None:
+        """Return why its last request failed, if it did."""
+
+
+class Service:
+    """The lifecycle that `Elector`, `Partitions` and `Scheduler` share. It runs one activity at a time."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._activity: Activity | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop: Callable[[], None] = lambda: None
         self._stopped_in: asyncio.AbstractEventLoop | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._background: asyncio.Task[Exception | None] | None = None
+        self._error: Exception | None = None  # what has ended the last activity in the background
 
     @property
-    def is_active(self) -> bool:
-        """True while the activity runs."""
+    def is_running(self) -> bool:
+        """False before the start, after the end, and after an error has stopped it in the background."""
         loop = self._loop
         return loop is not None and not loop.is_closed()
 
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. It does no I/O, and any thread may call it."""
+        what, activity, running = type(self).__name__.lower(), self._activity, self.is_running
+        terms = self._terms()
+        problems = []
+        if self._error:
+            problems.append(f"the {what} stopped after an error: {self._error}")
+        if any(term.overran for term in terms):
+            problems.append("the work is still running a ttl after it was cancelled")
+        live = not problems
+        if not (running and activity):
+            problems.append(f"the {what} is not running")
+        elif error := next(filter(None, [term.renewal_error for term in terms]), activity.store_error()):
+            problems.append(f"the last request to the store failed: {error.reason}")
+        return Health(live, not problems, any(term.is_valid for term in terms), running, tuple(problems))
+
     def stop(self) -> None:
-        """Stop the activity, and any later one in this event loop: a signal may come just before the start."""
+        """Begin no new work, and give the work in progress `shutdown_timeout` to finish.
+
+        This never waits and is safe to repeat, so it suits `loop.add_signal_handler`. Since a signal may come just
+        before the start, the object won't run again in this event loop.
+
+        Raises:
+            UsageError: it was called outside the event loop.
+        """
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             loop = None
-        if loop is None or (self.is_active and loop is not self._loop):
+        if loop is None or (self.is_running and loop is not self._loop):
             message = "stop() was called outside its event loop: pass it to loop.call_soon_threadsafe()"
-            raise ConfigurationError(message, name=self._name, reason="loop")
+            raise UsageError(message, name=self._settings.name, reason="loop")
         self._stopped_in = loop
-        if self.is_active:
-            self._stop()
+        if self._activity and self.is_running:
+            self._activity.drain()
+
+    async def _run(self, activity: Activity, main: Callable[[], Coroutine[object, None, R]]) -> R:
+        """Run an activity to its end. A cancellation aborts it, and is raised when its locks have been released."""
+        with self._active(activity):
+            task = spawn(main())
+            await join(task, on_cancel=activity.abort)
+        return task.result()
+
+    def _start(
+        self, activity: Activity, main: Callable[[], Coroutine[object, None, object]]
+    ) -> asyncio.Task[Exception | None]:
+        """Run an activity in the background. No cancel scope stays open, so another task may stop it."""
+        active = ExitStack()
+        active.enter_context(self._active(activity))
+        self._background = spawn(self._log_failure(main))
+        self._background.add_done_callback(lambda _: active.close())
+        return self._background
+
+    async def _stop_and_wait(self, error: BaseException | None) -> None:
+        """End the activity in the background. `error` is what the caller's block has raised."""
+        assert self._activity is not None
+        assert self._background is not None
+        if isinstance(error, Exception | None):
+            self._activity.drain()
+        else:
+            self._activity.abort()
+        await join(self._background, on_cancel=self._activity.abort)
+        # A store's error was logged when it happened, and should not fail the application's shutdown.
+        if error is None and self._error and not isinstance(self._error, StoreError):
+            raise self._error
+
+    def _stop_on_exit(self) -> AsyncExitStack:
+        stack = AsyncExitStack()
+        stack.push_async_exit(lambda _type, error, _traceback: self._stop_and_wait(error))
+        return stack
+
+    def _terms(self) -> Sequence[LockTerm]:
+        return self._activity.terms() if self._activity else ()
 
     @contextmanager
-    def active(self, stop: Callable[[], None]) -> Iterator[None]:
-        """Mark the time in which an activity runs."""
-        if self.is_active:
-            raise ConfigurationError(f"{self._name!r} is already running: make another object", name=self._name)
-        self._loop, self._stop, self.error = asyncio.get_running_loop(), stop, None
+    def _active(self, activity: Activity) -> Iterator[None]:
+        if self.is_running:
+            name = self._settings.name
+            raise UsageError(f"{name!r} is already running: create another object for a second run", name=name)
+        self._activity, self._loop, self._error = activity, asyncio.get_running_loop(), None
         if self._stopped_in is self._loop:
-            stop()
+            activity.drain()
         try:
             yield
         finally:
             self._loop = None
 
-    def start(self, activity: Callable[[], Awaitable[object]], stop: Callable[[], None]) -> asyncio.Task[None]:
-        """Run an activity in the background. No scope stays open, so another task may call `leave()`."""
-        stack = ExitStack()
-        stack.enter_context(self.active(stop))
-        self._task = spawn(self._run(activity))
-        self._task.add_done_callback(lambda _: stack.close())
-        return self._task
-
-    async def leave(self, error: BaseException | None) -> None:
-        """Stop the background activity and wait for it. `error` is what the caller's block has raised."""
-        assert self._task is not None
-        task, self._task = self._task, None
-        if isinstance(error, Exception | None):
-            self._stop()
-        else:  # without `stop`, or the work would begin its clean-up just before the cancellation hits it
-            Canceller(task).start(_GRACE)
-        await join(task, on_cancel=task.cancel)
-        # A store's refusal was logged when it happened, and should not fail the application's shutdown.
-        if error is None and self.error and not isinstance(self.error, StoreError):
-            raise self.error
-
-    def leaving(self) -> AsyncExitStack:
-        """Return a context manager that calls `leave()` at its end."""
-        stack = AsyncExitStack()
-        stack.push_async_exit(lambda _type, error, _traceback: self.leave(error))
-        return stack
-
-    async def _run(self, activity: Callable[[], Awaitable[object]]) -> None:
+    async def _log_failure(self, main: Callable[[], Coroutine[object, None, object]]) -> Exception | None:
         try:
-            await activity()
+            await main()
         except Exception as error:
-            self.error = error
-            logger.exception("%s: this instance has stopped taking part", self._name)
+            self._error = error
+            logger.exception("%s: the %s stopped after an error", self._settings.name, type(self).__name__.lower())
+        return self._error

@@ -1,42 +1,60 @@
-"""`Settings`: the checked arguments of a lock, and where its events go."""
+"""`Settings`: the validated arguments of a lock, and where its requests and events go."""
 
 import os
 import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from aioelect._core import timing
+from aioelect._core.admission import Priority
 from aioelect._core.event_log import log_event
-from aioelect._core.store import Store
+from aioelect._core.store import Holder, Store
+from aioelect._core.traffic import Request, Traffic
 from aioelect._util.log import logger
 from aioelect.events import Event, Kind, Listener
 
 TokenSource = Callable[[str], Awaitable[int]]
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Settings:
     """All that the core knows about a lock. Durations are seconds."""
 
     store: Store
+    traffic: Traffic
     name: str
-    kind: Kind
+    kind: Kind  # only for events; no behaviour depends on it
     ttl: float
     identity: str | None = None
     listeners: tuple[Listener, ...] = ()
     tokens: TokenSource | None = None
     min_hold: float = 0.0
     shutdown_timeout: float = 0.0
+    permits: int | None = None  # None for an exclusive lock
     metadata: str | None = None
-    permits: int = 1
+    announce: bool = False  # see `Claim`
+    priority: Priority = Priority.NORMAL
+    auto_renew: bool = True
+    expire_on_overrun: bool = True  # whether to give up the lock if cancelled work keeps running for a ttl
 
     def current_identity(self) -> str:
-        """Return the identity. The default is made anew each time, since the process may have forked."""
+        """Return the identity. The default is computed each time, since the process may have forked."""
         return self.identity or f"{socket.gethostname()}:{os.getpid()}"
+
+    def request(self, give_up_at: float = 0.0) -> Request:
+        """Return the block in which to send one request. While the store is down, it waits only until `give_up_at`."""
+        return Request(self.traffic, self.ttl, timing.request_timeout(self.ttl), self.priority, give_up_at)
+
+    async def read_holder(self, name: str) -> Holder | None:
+        """Ask the store who holds a name."""
+        async with self.request() as request:
+            return await self.store.holder(name, timeout=request.timeout)
 
     def emit(self, event: Event) -> None:
         """Log an event, and pass it to the listeners."""
-        for listener in (log_event, *self.listeners):
+        log_event(event, self.traffic)
+        for listener in self.listeners:
             try:
                 listener(event)
             except Exception:
-                logger.exception("%s: the listener %r raised", self.name, listener)
+                logger.exception("%s: the listener %r raised an exception", self.name, listener)

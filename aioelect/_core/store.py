@@ -18,7 +18,8 @@ class Claim(NamedTuple):
         ttl: seconds.
         identity: the name of the instance.
         waiter: 16 hex digits that stand for this process in the name's queue. Successive claims may share them.
-        metadata: a leader's metadata as JSON. None if this is not an election.
+        metadata: a leader's metadata as JSON, if any.
+        announce: whether watchers should get a hint when the claim is granted. Elections have observers; locks don't.
     """
 
     name: str
@@ -27,6 +28,7 @@ class Claim(NamedTuple):
     identity: str
     waiter: str
     metadata: str | None = None
+    announce: bool = False
 
     def __repr__(self) -> str:
         return f"<Claim {self.name!r} identity={self.identity!r} ttl={self.ttl:g}>"
@@ -98,7 +100,7 @@ class Locking(Protocol):
         """
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[object]:
-        """Call `hint` when the name is released, or granted in an election. Never waits or raises.
+        """Call `hint` when the name is released, or granted to a claim with `announce`. Never waits or raises.
 
         With `waiter`, only the chances of that waiter matter. The caller may have asked just before it began to watch,
         so also give a hint whenever a change may have been missed: once the watch is established, and regularly while

@@ -1,6 +1,5 @@
 """The iterator behind `Term.every()`."""
 
-import asyncio
 import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -29,7 +28,6 @@ class Ticks(AsyncIterator[None]):
         self._due = clock.now() + (0 if immediately else self._interval)
 
     async def __anext__(self) -> None:
-        await asyncio.sleep(0)  # if the work has just been cancelled, let that arrive here, and not in its clean-up
         if await self._wait_stopping(self._due + random.uniform(0, self._jitter) - clock.now()):
             raise StopAsyncIteration
         missed = max(0, math.floor((clock.now() - self._due) / self._interval)) if self._skip else 0

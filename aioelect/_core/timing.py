@@ -3,16 +3,18 @@
 Counted from when the last confirmed request was sent:
 
     0            1/3                          0.8          1 ttl
-    |-------------|---------|---------|--------|-----------|
-                  renew     2nd try   3rd try  work is     another instance
-                                               cancelled   may get the lock
+    |-------------|--------|-------------------|-----------|
+                  renew    second attempt,     work is     another instance
+                           beside the first    cancelled   may get the lock
 """
 
 import random
 
 RENEW_AT = 1 / 3
 DEADLINE_AT = 0.8
-RELEASE_TIMEOUT = 2.0
+MAX_TIMEOUT = 10.0  # of one request, however slow the store is
+RELEASE_TIMEOUT = 2.0  # how long a caller waits for its release
+FIRST_RELEASE_TIMEOUT = RELEASE_TIMEOUT / 3  # leaves time to replace a dead connection
 EXPIRY_LAG = 0.002  # a store frees a name about a millisecond after its ttl
 
 
@@ -23,7 +25,7 @@ def renewal_due(ttl: float, confirmed_at: float) -> float:
 
 
 def renewal_timeout(ttl: float) -> float:
-    """The timeout of one renewal: short enough for three tries and their pauses before the deadline."""
+    """How long a responsive store gets to answer a renewal. Three such attempts fit in before the deadline."""
     return min(0.14 * ttl, 5.0)
 
 
@@ -33,7 +35,7 @@ def renewal_pause(ttl: float) -> float:
 
 
 def request_timeout(ttl: float) -> float:
-    """For requests that race no deadline. Even with a short ttl, they get enough time to connect."""
+    """How long a responsive store gets for other requests. Even with a short ttl, that is enough time to connect."""
     return max(renewal_timeout(ttl), 1.0)
 
 
@@ -43,14 +45,14 @@ def backoff(ttl: float, failures: int) -> float:
 
 
 def grace(ttl: float, *, lost: bool) -> float:
-    """How long cancelled work may clean up undisturbed. After a loss: at most half of what the lock has left."""
+    """How long cancelled work may clean up undisturbed. After a loss, at most half of what the lock has left."""
     return min(ttl / 10, 1.0) if lost else ttl / 3
 
 
-def patience(ttl: float, *, lost: bool) -> float:
-    """How long to leave work alone that somebody else has cancelled.
+def cancel_delay(ttl: float, *, lost: bool) -> float:
+    """How long to leave work alone that other code has already cancelled.
 
-    It is short, and none after a loss: before Python 3.13, a task can seem cancelled when it isn't (gh-116720).
+    It is short, and zero after a loss: before Python 3.13, a task can seem cancelled when it isn't (gh-116720).
     """
     return 0.0 if lost else min(ttl / 10, 1.0)
 

@@ -1,89 +1,194 @@
-"""`Work`: everything that has to end before a lock may be released."""
+"""`Work`: everything that must end before a lock is released, and the task group that cancels it."""
 
 import asyncio
 import contextvars
+import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import TypeVar
 
-from aioelect._core.cancel import Canceller
-from aioelect._util.tasks import Signal, current_task, spawn
+import anyio
+from anyio.abc import TaskGroup
+
+from aioelect._core import timing
+from aioelect._util.cancel import Canceller
+from aioelect._util.tasks import Signal, current_task, join, spawn
 
 T = TypeVar("T")
 
 
-class Work:
-    """The `async with` block, the tasks and the threads of one term."""
+@dataclass(eq=False, slots=True)
+class _Child:
+    function: Callable[[], Coroutine[object, None, None]]
+    context: contextvars.Context
+    finished: asyncio.Future[None]
 
-    def __init__(self) -> None:
-        self.cancelled = False
+
+class _ThisThread(threading.local):
+    """In a thread of `run_in_thread()`: whether the task that waits for it has been cancelled."""
+
+    cancelled = threading.Event()  # in other threads, it is never set
+
+
+_this_thread = _ThisThread()
+
+
+def thread_is_cancelled() -> bool:
+    """Return whether the caller is a thread of `run_in_thread()` whose call has been cancelled."""
+    return _this_thread.cancelled.is_set()
+
+
+class Work:
+    """The `async with` block, the tasks and the threads of one term.
+
+    The tasks belong to an anyio task group, which is created with the first of them, and `cancel()` cancels that group.
+    The block stays in its caller's task, and is cancelled as by `asyncio.timeout()`. Threads can only be waited for.
+
+    Args:
+        changed: notified whenever a part of the work ends.
+    """
+
+    def __init__(self, ttl: float, changed: Signal) -> None:
+        self._ttl = ttl
+        self._changed = changed
+        self._cancelled = False
+        self._lost = False
         self._block: Canceller | None = None
-        self._last_block: Canceller | None = None
-        self._tasks: dict[asyncio.Task[object], Canceller] = {}
+        self._in_block = False
         self._threads = 0
-        self._changed = Signal()
+        self._host: asyncio.Task[None] | None = None  # the task in which the group is open
+        self._group: TaskGroup | None = None
+        self._starting: list[_Child] = []
+        self._children: set[_Child] = set()  # starting or running
+        self._tasks: dict[asyncio.Task[object], Canceller | None] = {}  # with a canceller once the group is cancelled
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no block, task or thread is running."""
+        return not (self._in_block or self._children or self._threads)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether it is idle, and the task group is closed too."""
+        return self.is_idle and self._host is None
+
+    def may_release(self, task: asyncio.Task[object]) -> bool:
+        """Return False if the task would wait for itself, or take the lock away from another task's block."""
+        if task in self._tasks:
+            return False
+        return not (self._block and self._in_block) or self._block.task is task or self._block.task.done()
+
+    def cancel(self, *, lost: bool) -> None:
+        """Cancel the tasks and the block once, and repeatedly after the grace period. A loss shortens that period."""
+        self._cancelled, self._lost = True, lost
+        if self._group:
+            self._group.cancel_scope.cancel()
+        if self._in_block:
+            # Not at once: the block may be the caller, and may end before it awaits again.
+            asyncio.get_running_loop().call_soon(self._cancel_block)
+        for canceller in filter(None, self._tasks.values()):
+            self._start_cancelling(canceller)
+
+    def _start_cancelling(self, canceller: Canceller) -> None:
+        canceller.start(timing.grace(self._ttl, lost=self._lost), timing.cancel_delay(self._ttl, lost=self._lost))
+
+    # The block
 
     def enter_block(self) -> None:
         """Count the current task as work, until `exit_block()`."""
-        self._block = self._last_block = Canceller(current_task())
+        self._block, self._in_block = Canceller(current_task()), True
 
     def exit_block(self) -> bool:
-        """End the block, if any. Return True if we have cancelled it, and nobody else has. Safe to repeat."""
-        self._block = None
+        """End the block, if any. Return True if we, and only we, have cancelled the current task. Safe to repeat."""
+        self._in_block = False
         self._changed.notify()
-        return self._last_block is not None and self._last_block.close()
+        return self._block is not None and self._block.close() and self._block.task is current_task()
 
-    def start_task(self, coroutine: Coroutine[object, None, T]) -> asyncio.Task[T]:
-        """Run a coroutine as work."""
-        task = spawn(coroutine)
-        self._tasks[task] = Canceller(task)
-        task.add_done_callback(self._task_done)
-        return task
+    def _cancel_block(self) -> None:
+        if self._block and self._in_block:
+            self._start_cancelling(self._block)
 
-    def start_thread(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Run a function as work."""
-        # Not in the loop's executor: if that is full, this would start late, and our DNS look-ups would wait for it.
-        executor = ThreadPoolExecutor(1, "aioelect")
-        future = asyncio.get_running_loop().run_in_executor(executor, contextvars.copy_context().run, _call, function)
+    # Tasks
+
+    def start_task(self, function: Callable[[], Coroutine[object, None, None]]) -> asyncio.Future[None]:
+        """Run a function in the task group. Return a future that is done when it has ended, or was dropped."""
+        child = _Child(function, contextvars.copy_context(), asyncio.get_running_loop().create_future())
+        if self._cancelled:
+            child.finished.set_result(None)
+            return child.finished
+        self._children.add(child)
+        if self._group:
+            self._group.start_soon(self._run_child, child)
+        else:
+            self._starting.append(child)
+        if self._host is None:
+            self._host = spawn(self._run_group())
+            self._host.add_done_callback(self._on_group_closed)
+        return child.finished
+
+    async def _run_group(self) -> None:
+        if self._cancelled:
+            return
+        async with anyio.create_task_group() as self._group:
+            try:
+                for child in self._starting:
+                    self._group.start_soon(self._run_child, child)
+                await anyio.sleep_forever()
+            finally:
+                self._group = None
+
+    async def _run_child(self, child: _Child) -> None:
+        """Turn the group's cancellation, which would interrupt every await of the cleanup, into a single one."""
+        task = spawn(child.function(), child.context)
+        canceller = Canceller(task)
+        self._tasks[task] = None
+
+        def cancel() -> None:
+            self._tasks[task] = canceller
+            self._start_cancelling(canceller)
+
+        try:
+            await join(task, on_cancel=cancel)
+        finally:
+            canceller.close()
+            del self._tasks[task]
+            self._on_child_done(child)
+
+    def _on_child_done(self, child: _Child) -> None:
+        self._children.remove(child)
+        child.finished.set_result(None)
+        self._changed.notify()
+
+    def _on_group_closed(self, _: object) -> None:
+        self._host = None
+        self._starting.clear()
+        for child in list(self._children):  # they were cancelled before they could start
+            self._on_child_done(child)
+        self._changed.notify()
+
+    # Threads
+
+    async def run_in_thread(self, function: Callable[[], T]) -> T:
+        """Run a function in a new thread. A cancellation is raised only when the function has returned."""
+        # Not in the loop's executor: if that is full, this would start late, and our DNS lookups would wait for it.
+        executor, cancelled = ThreadPoolExecutor(1, "aioelect"), threading.Event()
+        context = contextvars.copy_context()
+        thread = asyncio.get_running_loop().run_in_executor(executor, context.run, _call, function, cancelled)
         executor.shutdown(wait=False)
         self._threads += 1
-        future.add_done_callback(self._thread_done)
-        return future
+        thread.add_done_callback(self._on_thread_done)
+        await join(thread, on_cancel=cancelled.set)
+        return thread.result()
 
-    def may_release(self, task: asyncio.Task[object]) -> bool:
-        """Return False if the task would wait for itself, or take the lock from another task's block."""
-        return task not in self._tasks and (self._block is None or self._block.task is task or self._block.task.done())
-
-    def cancel(self, grace: float, patience: float) -> None:
-        """Cancel the block and the tasks once, and repeatedly after `grace` seconds. See `Canceller.start`."""
-        self.cancelled = True
-        for canceller in (self._block, *self._tasks.values()):
-            if canceller:
-                canceller.start(grace, patience)
-        self._changed.notify()
-
-    async def finish(self, timeout: float) -> None:
-        """Wait until all is done or has been cancelled, for at most `timeout` seconds."""
-        await self._changed.wait_until(lambda: self.cancelled or self._is_done(), timeout)
-
-    async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until all is done. Return False if that takes longer than `timeout` seconds."""
-        return await self._changed.wait_until(self._is_done, timeout)
-
-    def _is_done(self) -> bool:
-        return not (self._block or self._tasks or self._threads)
-
-    def _task_done(self, task: asyncio.Task[object]) -> None:
-        self._tasks.pop(task).close()
-        self._changed.notify()
-
-    def _thread_done(self, _: object) -> None:
+    def _on_thread_done(self, _: object) -> None:
         self._threads -= 1
         self._changed.notify()
 
 
-def _call(function: Callable[[], T]) -> T:
+def _call(function: Callable[[], T], cancelled: threading.Event) -> T:
+    _this_thread.cancelled = cancelled
     try:
         return function()
-    except StopIteration as error:  # on Python 3.11, a future refuses this error and stays pending forever
+    except StopIteration as error:  # on Python 3.11, a future rejects this error and stays pending forever
         raise RuntimeError("the function raised StopIteration") from error

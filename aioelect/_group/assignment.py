@@ -1,61 +1,66 @@
-"""The members of a group, and which partitions each of them should have.
+"""Which member of a group serves which partition. There is no I/O here.
 
-One record holds the assignment, and changes only when a member joins or leaves. A member shows that it is alive by
-holding a lock of its own. The members form a ring, in which each removes its successor when that lock is gone.
+The assignment is only a plan. What keeps two consumers apart is the lock of each partition. The roster has:
 
-The assignment is only a plan. What keeps two consumers apart is the lock of each partition.
+    count       for each member, how many partitions it knows of
+    partitions  for each member, its share
+    declined    for each partition that members have failed to serve, their ids in that order
 """
 
-import json
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Collection
+
+from aioelect._group.roster import Roster
 
 
-class Member(NamedTuple):
-    """One instance: its identity, how many partitions it knows of, and which are assigned to it."""
+def balance(roster: Roster) -> None:
+    """Share the partitions evenly, and move as few as possible.
 
-    identity: str
-    total: int
-    partitions: list[int]
-
-
-def decode(record: str | None) -> dict[str, Member]:
-    """Return the members by id. A damaged record counts as empty, and the members join again."""
-    try:
-        return {key: Member(*fields) for key, fields in json.loads(record or "{}").items()}
-    except (ValueError, TypeError, AttributeError):
-        return {}
-
-
-def joined(key: str, member: Member, record: str | None) -> str:
-    """Return the record with this member in it."""
-    return _encode({key: member} | decode(record))
-
-
-def left(key: str, record: str | None) -> str:
-    """Return the record without this member."""
-    return _encode({other: member for other, member in decode(record).items() if other != key})
+    Once any member is proven, those on probation keep what they have, but get nothing more.
+    """
+    members = roster.members
+    if not members:
+        return
+    count = min(member.data["count"] for member in members.values())
+    shares = {key: [n for n in member.data.get("partitions", ()) if n < count] for key, member in members.items()}
+    eligible = [key for key, member in members.items() if member.proven] or list(members)
+    share, extra = divmod(count - sum(len(shares[key]) for key in members.keys() - eligible), len(eligible))
+    eligible.sort(key=lambda key: (-len(shares[key]), key))
+    quotas = {key: share + (rank < extra) for rank, key in enumerate(eligible)}
+    for key, quota in quotas.items():
+        del shares[key][quota:]
+    free = sorted(set(range(count)).difference(*shares.values()))
+    for key, quota in quotas.items():
+        while len(shares[key]) < quota:
+            shares[key].append(free.pop())
+    for key, member in members.items():
+        member.data["partitions"] = sorted(shares[key])
 
 
-def successor(key: str, members: Mapping[str, Member]) -> str | None:
-    """Return the next member in the ring, or None if there is no other."""
-    others = sorted(members.keys() - {key}, key=lambda other: (other < key, other))
-    return others[0] if others else None
+def decline(roster: Roster, key: str, *, still: Collection[int], again: Collection[int]) -> None:
+    """Keep the member's entries only for the partitions in `still`, and make it the latest to decline those in `again`."""
+    declined: dict[str, list[str]] = roster.data.get("declined", {})
+    for number in again:
+        declined[str(number)] = [*(other for other in declined.get(str(number), ()) if other != key), key]
+    current = {
+        number: [other for other in keys if other in roster.members and (other != key or int(number) in still)]
+        for number, keys in declined.items()
+    }
+    roster.data["declined"] = {number: keys for number, keys in current.items() if keys}
 
 
-def _encode(members: Mapping[str, Member]) -> str:
-    return json.dumps(_balance(members) if members else {}, sort_keys=True, separators=(",", ":"))
+def partitions_of(roster: Roster, key: str) -> set[int]:
+    """Return the partitions that a member should serve: its share, and those for which it is the substitute."""
+    declined: dict[str, list[str]] = roster.data.get("declined", {})
+    failing = set[str]().union(*declined.values())
 
+    def server(number: int, owner: str) -> str:
+        keys = declined.get(str(number), [])
+        if owner not in keys:
+            return owner
+        willing = roster.members.keys() - keys
+        if not willing:  # it fails everywhere, so they take turns until it works somewhere
+            return keys[0]
+        return max(willing, key=lambda other: (other not in failing, roster.rank(other, str(number))))
 
-def _balance(members: Mapping[str, Member]) -> dict[str, Member]:
-    """Share the partitions evenly, and move as few as possible."""
-    total = min(member.total for member in members.values())
-    share, extra = divmod(total, len(members))
-    richest_first = sorted(members, key=lambda key: (-len(members[key].partitions), key))
-    quota = {key: share + (rank < extra) for rank, key in enumerate(richest_first)}
-    assigned = {key: [n for n in members[key].partitions if n < total][: quota[key]] for key in richest_first}
-    free = sorted(set(range(total)).difference(*assigned.values()))
-    for key, partitions in assigned.items():
-        while len(partitions) < quota[key]:
-            partitions.append(free.pop())
-    return {key: member._replace(partitions=sorted(assigned[key])) for key, member in members.items()}
+    shares = [(number, owner) for owner, member in roster.members.items() for number in member.data["partitions"]]
+    return {number for number, owner in shares if server(number, owner) == key}

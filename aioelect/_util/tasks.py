@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
 from typing import TypeVar
 
 import anyio
@@ -14,10 +15,10 @@ T = TypeVar("T")
 _running: set[asyncio.Task[object]] = set()  # the event loop holds its tasks only weakly
 
 
-def spawn(coroutine: Coroutine[object, None, T]) -> asyncio.Task[T]:
+def spawn(coroutine: Coroutine[object, None, T], context: Context | None = None) -> asyncio.Task[T]:
     """Run a coroutine in a task that no cancellation of the caller reaches."""
     # Not `create_task()`: with an eager task factory, the task would run before our caller has taken note of it.
-    task = asyncio.Task(coroutine)
+    task = asyncio.Task(coroutine, context=context)
     _running.add(task)
     task.add_done_callback(_running.discard)
     return task
@@ -30,7 +31,7 @@ def current_task() -> asyncio.Task[object]:
     return task
 
 
-async def wait_fully(wait: Callable[[], Awaitable[object]], on_cancel: Callable[[], object]) -> None:
+async def wait_fully(wait: Callable[[], Awaitable[object]], on_cancel: Callable[[], object] = lambda: None) -> None:
     """Await `wait()`. If the caller is cancelled, call `on_cancel`, keep waiting, and raise afterwards."""
     try:
         await wait()
@@ -65,24 +66,28 @@ async def join(future: asyncio.Future[T], on_cancel: Callable[[], object] = lamb
 class Signal:
     """Wakes tasks when something has changed. Unlike `asyncio.Condition`, plain callbacks can notify it."""
 
+    __slots__ = ("_waiters",)
+
     def __init__(self) -> None:
-        self._waiters: list[asyncio.Future[None]] = []
+        self._waiters: list[asyncio.Future[bool]] = []
 
     def notify(self) -> None:
         """Wake all tasks that are waiting now."""
         for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            _wake(waiter, notified=True)
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait for the next `notify()`. Return False after `timeout` seconds without one."""
-        waiter = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[bool] = loop.create_future()
+        timer = None if timeout is None else loop.call_later(timeout, _wake, waiter)
         self._waiters.append(waiter)
         try:
-            await asyncio.wait({waiter}, timeout=timeout)
+            return await waiter
         finally:
             self._waiters.remove(waiter)
-        return waiter.done()
+            if timer:
+                timer.cancel()
 
     async def wait_until(self, condition: Callable[[], bool], timeout: float | None = None) -> bool:
         """Wait until a condition holds, for at most `timeout` seconds. Return whether it holds."""
@@ -91,6 +96,37 @@ class Signal:
             if not await self.wait(None if deadline is None else deadline - clock.now()):
                 return condition()
         return True
+
+
+def _wake(waiter: asyncio.Future[bool], notified: bool = False) -> None:
+    if not waiter.done():
+        waiter.set_result(notified)
+
+
+class WaitGroup:
+    """Counts operations in progress, like Go's `sync.WaitGroup`."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._changed = Signal()
+
+    def __enter__(self) -> None:
+        self._count += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._count -= 1
+        self._changed.notify()
+
+    def spawn(self, coroutine: Coroutine[object, None, T]) -> asyncio.Task[T]:
+        """Run a coroutine in the background, and count it until it is done."""
+        self.__enter__()
+        task = spawn(coroutine)
+        task.add_done_callback(self.__exit__)
+        return task
+
+    async def wait(self) -> None:
+        """Wait until no operation is in progress."""
+        await self._changed.wait_until(lambda: not self._count)
 
 
 class Alarm:
@@ -107,9 +143,9 @@ class Alarm:
             self._at = min(self._at, now + seconds)
             self._moved.notify()
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float = math.inf) -> None:
         """Sleep for this long at most."""
         self.wake_within(seconds)
-        while (left := self._at - clock.now()) > 0 and await self._moved.wait(left):
+        while (left := self._at - clock.now()) > 0 and await self._moved.wait(None if left == math.inf else left):
             pass
         self._at = math.inf

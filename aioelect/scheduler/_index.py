@@ -2,27 +2,24 @@
 
 from collections.abc import Callable
 
-from aioelect._core import timing
-from aioelect._core.records import update_record
+from aioelect._core.records import Records
 from aioelect._core.settings import Settings
-from aioelect._core.store import RecordStore
 
 
 class Index:
     """Reads and changes that record."""
 
-    def __init__(self, settings: Settings, store: RecordStore) -> None:
-        self._store = store
+    def __init__(self, settings: Settings) -> None:
+        self._records = Records(settings, "Scheduler")
         self._name = f"jobs:{settings.name}"
-        self._timeout = timing.request_timeout(settings.ttl)
 
     async def read(self) -> set[str]:
         """Return the names."""
-        return _names(await self._store.read_record(self._name, timeout=self._timeout))
+        return _names(await self._records.read(self._name))
 
     async def update(self, change: Callable[[set[str]], set[str]]) -> None:
         """Replace the names by `change(names)`."""
-        await update_record(self._store, self._name, lambda text: _text(change(_names(text))), timeout=self._timeout)
+        await self._records.update(self._name, lambda text: _text(change(_names(text))))
 
 
 def _names(text: str | None) -> set[str]:

@@ -65,10 +65,10 @@ class Job:
         try:
             await asyncio.wait({task}, timeout=self.timeout)
             if timed_out := not task.done():
-                term.stop()
+                term.abort()
         except asyncio.CancelledError:  # a shutdown is cancelling all tasks, but the outcome has to be recorded
             current_task().uncancel()
-            term.stop()
+            term.abort()
         await join(task)
 
         duration = clock.now() - began

@@ -10,8 +10,8 @@ from typing import Literal, Self, TypeVar
 
 from aioelect._arguments import StoreLike, make_settings
 from aioelect._core import timing
-from aioelect._core.records import record_store, update_record
-from aioelect._core.service import Runner
+from aioelect._core.records import Records, record_store
+from aioelect._core.service import Service
 from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
@@ -52,7 +52,7 @@ class JobStatus:
     problem: str | None = None
 
 
-class Scheduler:
+class Scheduler(Service):
     """Runs jobs on their schedules, each run on one instance of your service.
 
     Each job has its own lock and its own record in the store, so it neither overlaps itself nor waits for another job.
@@ -93,7 +93,7 @@ class Scheduler:
         tokens: TokenSource | None = None,
         listeners: Iterable[Listener] | None = None,
     ) -> None:
-        self._settings = make_settings(
+        settings = make_settings(
             store,
             name,
             "job",
@@ -103,21 +103,18 @@ class Scheduler:
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
+            expire_on_overrun=False,
         )
+        super().__init__(settings)
         self._name = name
         self._store = record_store(self._settings.store, "Scheduler")
         self._timeout = timing.request_timeout(self._settings.ttl)
-        self._index = Index(self._settings, self._store)
-        self._runner = Runner(name)
+        self._index = Index(settings)
+        self._records = Records(settings, "Scheduler")
         self._jobs: dict[str, Job] = {}
 
     def __repr__(self) -> str:
         return f"<Scheduler {self._name!r} jobs={list(self._jobs)}>"
-
-    @property
-    def is_running(self) -> bool:
-        """False before the start, after the end, and if the store's refusal has ended it. For a liveness probe."""
-        return self._runner.is_active
 
     def job(
         self,
@@ -149,7 +146,7 @@ class Scheduler:
             raise validation.invalid_argument("missed", missed, "'skip' or 'catch_up'")
 
         def add(function: F) -> F:
-            if self._runner.is_active:
+            if self.is_running:
                 raise ConfigurationError(f"{self._name!r} is already running: add all jobs first", name=self._name)
             job = Job(
                 scheduler=self._name,
@@ -176,8 +173,7 @@ class Scheduler:
             StoreRejected: the store refuses, and has never answered this call.
         """
         workers = WorkerGroup(self._settings, self._store, self._jobs.values())
-        with self._runner.active(workers.stop):
-            await workers.run()
+        await self._run(workers, workers.run)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
@@ -188,19 +184,9 @@ class Scheduler:
         application goes on without its jobs.
         """
         workers = WorkerGroup(self._settings, self._store, self._jobs.values())
-        self._runner.start(workers.run, workers.stop)
-        async with self._runner.leaving():
+        self._start(workers, workers.run)
+        async with self._stop_on_exit():
             yield self
-
-    def stop(self) -> None:
-        """Start no more runs. It never waits and is safe to repeat, so it suits `loop.add_signal_handler`.
-
-        Running jobs have `shutdown_timeout` to finish. This object won't run again in this event loop.
-
-        Raises:
-            ConfigurationError: called outside the event loop.
-        """
-        self._runner.stop()
 
     async def status(self) -> dict[str, JobStatus]:
         """Read the state of all jobs from the store, by name. Any process may ask, even one without the jobs.
@@ -233,7 +219,7 @@ class Scheduler:
                 raise ConfigurationError(f"{self._name!r} has no job {job!r}", name=self._name, reason="job")
             return encode(replace(record, requested=record.requested or utc_now()))
 
-        await update_record(self._store, name, request, timeout=self._timeout)
+        await self._records.update(name, request)
 
     async def forget(self, job: str) -> None:
         """Take a job out of `status()`, once no instance has it any more. Safe to repeat.

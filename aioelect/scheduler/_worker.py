@@ -55,8 +55,17 @@ class Worker:
 
     def stop(self) -> None:
         """Begin no new attempt, and give the present one `shutdown_timeout` to finish."""
-        self._campaign.stop()
+        self._campaign.drain()
         self._alarm.wake_within(0)
+
+    def abort(self) -> None:
+        """Cancel the current attempt."""
+        self._campaign.abort()
+        self.stop()
+
+    def terms(self) -> list[LockTerm]:
+        """Return the term of the current attempt."""
+        return self._campaign.terms()
 
     async def run(self) -> None:
         """Follow the record. Cancelling this cancels the job, and waits for the release."""
@@ -89,10 +98,9 @@ class Worker:
                 task = spawn(self._attempt(term))
                 term.start_soon(join, task)
                 try:
-                    await join(task, on_cancel=term.stop)
+                    await join(task, on_cancel=term.abort)
                 finally:
-                    term.stop()
-                    await term.wait_ended()
+                    await term.end()
                 task.result()
 
     def _must_give_way(self, record: Record) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.store import RecordStore
+from aioelect._core.term import LockTerm
 from aioelect._util.tasks import Alarm, join, spawn
 from aioelect.errors import StoreError
 from aioelect.scheduler._index import Index
@@ -21,7 +22,7 @@ class WorkerGroup:
     """Runs a worker for each job, and keeps the jobs listed in the index."""
 
     def __init__(self, settings: Settings, store: RecordStore, jobs: Iterable[Job]) -> None:
-        self._index = Index(settings, store)
+        self._index = Index(settings)
         self._retry = Retry(settings, "record", persistent=True)
         self._alarm = Alarm()
         self._stopped = False
@@ -31,28 +32,35 @@ class WorkerGroup:
             its_settings = replace(settings, name=record_name(settings.name, job.name))
             self._workers[job.name] = Worker(job, its_settings, store, suspects, self._recheck)
 
-    def stop(self) -> None:
+    def drain(self) -> None:
         """Let the jobs in hand finish, and begin no others."""
         self._stopped = True
         self._alarm.wake_within(0)
         for worker in self._workers.values():
             worker.stop()
 
+    def abort(self) -> None:
+        """Cancel the running jobs."""
+        for worker in self._workers.values():
+            worker.abort()
+        self.drain()
+
+    def terms(self) -> list[LockTerm]:
+        """Return the terms of the running jobs."""
+        return [term for worker in self._workers.values() for term in worker.terms()]
+
+    def store_error(self) -> StoreError | None:
+        """Return why the last request failed, if it did."""
+        return self._retry.error
+
     async def run(self) -> None:
         """Run until `stop()`. Raise if the store refuses from the start."""
         tasks = [spawn(worker.run()) for worker in self._workers.values()]
         index = spawn(self._keep_index())
         everything = asyncio.gather(index, *tasks, return_exceptions=True)
-        index.add_done_callback(lambda _: self.stop())
+        index.add_done_callback(lambda _: self.drain())
 
-        def cancel() -> None:
-            for task in (index, *tasks):
-                task.cancel()
-            # A driver may swallow the cancellation, so stop as well. If we stopped first, a job would begin its
-            # clean-up just before the cancellation hits it.
-            self.stop()
-
-        await join(everything, on_cancel=cancel)
+        await join(everything, on_cancel=self.abort)
         for task in (index, *tasks):
             task.result()
 

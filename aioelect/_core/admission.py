@@ -1,0 +1,70 @@
+"""Admission control: a burst of requests waits in the process, and not in front of renewals in the store."""
+
+import asyncio
+from collections import deque
+from enum import IntEnum
+
+from aioelect._util import clock
+from aioelect.errors import StoreUnavailable
+
+_SWEEP_INTERVAL = 0.1  # many requests fail together, and one pass over the queue is enough for them all
+
+
+class Priority(IntEnum):
+    """The order in which waiting requests are admitted. Renewals never wait, so they need no priority."""
+
+    LEADERSHIP = 0
+    RELEASE = 1
+    NORMAL = 2
+
+
+class Admission:
+    """Limits the requests that one event loop has in flight to one store.
+
+    Requests of normal priority use only half of the limit, so the others find room even while that half is stuck.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limits = {Priority.LEADERSHIP: limit, Priority.RELEASE: limit, Priority.NORMAL: max(1, limit // 2)}
+        self._queues: dict[Priority, deque[tuple[asyncio.Future[None], float]]] = {each: deque() for each in Priority}
+        self._in_flight = 0
+        self._next_sweep = 0.0
+
+    def has_room(self, priority: Priority) -> bool:
+        """Return whether a request would be admitted at once."""
+        return self._in_flight < self._limits[priority]
+
+    async def enter(self, priority: Priority, give_up_at: float) -> None:
+        """Wait for a slot. That may last beyond `give_up_at`, as long as the store keeps answering."""
+        if self.has_room(priority):
+            self._in_flight += 1
+            return
+        admitted = asyncio.get_running_loop().create_future()
+        self._queues[priority].append((admitted, give_up_at))
+        try:
+            await admitted
+        except asyncio.CancelledError:
+            if not admitted.cancelled() and admitted.exception() is None:  # the slot came with the cancellation
+                self.leave()
+            raise
+
+    def leave(self) -> None:
+        """Free a slot, and admit the next request."""
+        self._in_flight -= 1
+        for priority, queue in self._queues.items():
+            while queue and self.has_room(priority):
+                admitted, _ = queue.popleft()
+                if not admitted.done():
+                    self._in_flight += 1
+                    admitted.set_result(None)
+
+    def fail_overdue(self, error: StoreUnavailable) -> None:
+        """Fail the waiting requests whose time is up, because the store has stopped answering."""
+        now = clock.now()
+        if now < self._next_sweep:
+            return
+        self._next_sweep = now + _SWEEP_INTERVAL
+        for queue in self._queues.values():
+            for admitted, give_up_at in queue:
+                if give_up_at <= now and not admitted.done():
+                    admitted.set_exception(StoreUnavailable(str(error), reason=error.reason))

@@ -1,0 +1,64 @@
+"""The locks that the current task works under. A task also inherits those of the task that created it."""
+
+import asyncio
+from contextvars import ContextVar
+
+from aioelect._core.settings import Settings
+from aioelect._protocols import Term
+from aioelect._util.log import logger
+from aioelect._util.tasks import current_task
+from aioelect.errors import UsageError
+
+
+class Scope:
+    """The time during which the current task is work of a term: a block, a leader's work or a `start_soon()` task."""
+
+    __slots__ = ("held",)
+
+    def __init__(self, settings: Settings, term: Term) -> None:
+        self.held: tuple[Settings, Term, asyncio.Task[object]] | None = settings, term, current_task()
+        _scopes.set((*[scope for scope in _scopes.get() if scope.held], self))
+
+    def close(self) -> None:
+        """End the scope. Contexts that were copied meanwhile still refer to it, so it must keep nothing alive."""
+        self.held = None
+
+
+_scopes: ContextVar[tuple[Scope, ...]] = ContextVar("aioelect_scopes", default=())
+
+
+def enclosing_lock_is_lost() -> bool:
+    """Return whether the current task works under a lost lock, and so has only a short grace period left."""
+    return any(scope.held and not scope.held[1].is_valid for scope in _scopes.get())
+
+
+def detect_deadlock(settings: Settings) -> asyncio.TimerHandle | None:
+    """Check a task that is about to wait for a name without a time limit.
+
+    If the task itself holds the name, this raises. If the task that created it does, the parent may or may not be
+    waiting for its child, so this only returns a timer for a warning. Cancel the timer when the wait ends.
+    """
+    permits, holders = settings.permits or 1, _holders(settings)
+    if len(holders) < permits:
+        return None
+    if holders.count(current_task()) >= permits:
+        message = f"this task already holds {settings.name!r}, which is not reentrant, and would wait forever"
+        raise UsageError(f"{message}: use the term that it has, or another name", name=settings.name)
+    return asyncio.get_running_loop().call_later(settings.ttl, _warn, settings)
+
+
+def _warn(settings: Settings) -> None:
+    if len(_holders(settings)) >= (settings.permits or 1):
+        logger.warning(
+            "%s: possible deadlock: a task has waited a whole ttl for this lock, which is held by the task that "
+            "started it. Locks are not reentrant, so pass the term to the child task instead",
+            settings.name,
+        )
+
+
+def _holders(wanted: Settings) -> list[asyncio.Task[object]]:
+    return [
+        task
+        for settings, _, task in filter(None, [scope.held for scope in _scopes.get()])
+        if (settings.store, settings.name, settings.permits) == (wanted.store, wanted.name, wanted.permits)
+    ]

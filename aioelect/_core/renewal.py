@@ -1,0 +1,135 @@
+"""The deadline of a term, and the renewals that move it."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from aioelect._core import timing
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._core.store import Claim, Locking
+from aioelect._util import clock
+from aioelect._util.tasks import spawn
+from aioelect.errors import LossReason, StoreError
+
+
+class Renewal:
+    """Keeps a claim alive. The deadline is 0.8 ttl after the last confirmed request was sent.
+
+    One timer goes through three stages, and each confirmation starts it over:
+
+    1. After ttl/3, send a renewal, and give the store until the deadline to answer. It may be merely slow.
+    2. If the answer is overdue, make further attempts beside the first, one at a time. Its connection may be dead.
+    3. At the deadline, call `on_lost("expired")`, whatever has become of those requests.
+
+    If the store answers that the claim doesn't hold the name, `on_lost("taken")` is called at once.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        store: Locking,
+        claim: Claim,
+        sent_at: float,
+        *,
+        on_renewed: Callable[[], None],
+        on_lost: Callable[[LossReason], None],
+    ) -> None:
+        self._settings = settings
+        self._store = store
+        self._claim = claim
+        self._confirmed_at = sent_at
+        self._on_renewed = on_renewed
+        self._on_lost = on_lost
+        self._automatic = settings.auto_renew
+        self._stopped = False
+        self._retry = Retry(settings, "renew", persistent=True, reached=True)
+        self._attempts: tuple[asyncio.Task[None], ...] = ()
+        self._timer = self._first_stage()
+
+    @property
+    def error(self) -> StoreError | None:
+        """Why the last renewal failed, if it did."""
+        return self._retry.error
+
+    def remaining(self) -> float:
+        """Return the seconds until the deadline, or 0 once it has passed or `stop()` was called. It is thread-safe."""
+        if self._stopped:
+            return 0.0
+        return max(0.0, self._confirmed_at + timing.DEADLINE_AT * self._claim.ttl - clock.now())
+
+    async def renew_now(self) -> None:
+        """Make one attempt, and raise its error."""
+        ttl = self._claim.ttl
+        await self._attempt(self._settings.traffic.timeout(timing.request_timeout(ttl), ttl))
+
+    def stop_renewing(self) -> None:
+        """Renew only on request from now on. The deadline still applies."""
+        self._automatic = False
+        self._start_over()
+
+    def stop(self) -> None:
+        """Stop for good. No callback is called after this."""
+        self._stopped = True
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._timer.cancel()
+        for attempt in self._attempts:
+            attempt.cancel()
+        self._attempts = ()
+        if not self._stopped:
+            self._timer = self._first_stage()
+
+    def _first_stage(self) -> asyncio.TimerHandle:
+        if not self._automatic:
+            return _call_later(self.remaining(), self._on_deadline)
+        return _call_later(timing.renewal_due(self._claim.ttl, self._confirmed_at) - clock.now(), self._on_due)
+
+    def _on_due(self) -> None:
+        self._attempts += (spawn(self._keep_trying(lambda: timing.MAX_TIMEOUT)),)
+        self._timer = _call_later(min(self._expected_answer_time(), self.remaining() / 2), self._on_overdue)
+
+    def _on_overdue(self) -> None:
+        self._attempts += (spawn(self._keep_trying(self._expected_answer_time)),)
+        self._timer = _call_later(self.remaining(), self._on_deadline)
+
+    def _on_deadline(self) -> None:
+        self._on_lost("expired")
+
+    def _expected_answer_time(self) -> float:
+        ttl = self._claim.ttl
+        return self._settings.traffic.timeout(timing.renewal_timeout(ttl), ttl)
+
+    async def _keep_trying(self, timeout: Callable[[], float]) -> None:
+        while self.remaining():
+            with suppress(StoreError):
+                await self._attempt(timeout())
+                return
+            await asyncio.sleep(timing.renewal_pause(self._claim.ttl))
+        self._on_deadline()  # after the machine was suspended, the timer is late
+
+    async def _attempt(self, timeout: float) -> None:
+        traffic, sent_at = self._settings.traffic, clock.now()
+        try:
+            held = await self._store.renew(self._claim, timeout=min(timeout, self.remaining()))
+        except StoreError as error:
+            traffic.record(sent_at, error)
+            self._retry.failed(error)
+            raise
+        traffic.record(sent_at, None)
+        self._retry.succeeded()
+        if self._stopped:
+            return
+        if not held:
+            self._on_lost("taken")
+        elif not self.remaining():  # a late reply doesn't revive the term
+            self._on_lost("expired")
+        else:
+            self._confirmed_at = max(self._confirmed_at, sent_at)
+            self._start_over()
+            self._on_renewed()
+
+
+def _call_later(delay: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+    return asyncio.get_running_loop().call_later(delay, callback)

@@ -1,0 +1,100 @@
+"""`Traffic`: every request to a store passes through here, to be admitted and to get its timeout."""
+
+import asyncio
+import math
+from types import TracebackType
+from typing import NamedTuple, Self
+from weakref import WeakKeyDictionary
+
+from aioelect._core import timing
+from aioelect._core.admission import Admission, Priority
+from aioelect._core.store import BoundedStore, Store
+from aioelect._util import clock
+from aioelect._util.tasks import WaitGroup
+from aioelect.errors import StoreUnavailable
+
+_MAX_IN_FLIGHT = 256
+_HALF_LIFE = 30.0  # seconds after which a slow request counts half as much
+
+
+class _LoopState(NamedTuple):
+    admission: Admission
+    releases: WaitGroup
+
+
+class Traffic:
+    """What this process knows about its requests to one store: how many are in flight, and how slow they are."""
+
+    def __init__(self, max_in_flight: int) -> None:
+        self._max_in_flight = max_in_flight
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopState] = WeakKeyDictionary()
+        self._slowest = 0.0, 0.0  # a duration, and when it was measured
+        self._answered_at = -math.inf
+
+    def in_this_loop(self) -> _LoopState:
+        """Return the admission queue and the pending releases of the running event loop."""
+        loop = asyncio.get_running_loop()
+        state = self._loops.get(loop)
+        if state is None:
+            state = self._loops[loop] = _LoopState(Admission(self._max_in_flight), WaitGroup())
+        return state
+
+    def timeout(self, usual: float, ttl: float) -> float:
+        """Return the usual timeout, or twice the duration of the slowest recent request if that is longer.
+
+        A request that times out counts too, so timeouts double until a slow store can meet them. They stop growing at
+        0.8 ttl, since a later reply could neither start nor extend a term.
+        """
+        return max(usual, min(2 * self._latency(clock.now()), timing.DEADLINE_AT * ttl, timing.MAX_TIMEOUT))
+
+    def record(self, sent_at: float, error: BaseException | None) -> None:
+        """Learn from a request that has ended."""
+        now = clock.now()
+        if now - sent_at > self._latency(now):
+            self._slowest = min(now - sent_at, timing.MAX_TIMEOUT), now
+        if error is None:
+            self._answered_at = now
+        elif isinstance(error, StoreUnavailable) and self._answered_at <= sent_at:
+            self.in_this_loop().admission.fail_overdue(error)
+
+    def _latency(self, now: float) -> float:
+        duration, measured_at = self._slowest
+        return duration * math.exp2(-abs(now - measured_at) / _HALF_LIFE)
+
+
+class Request:
+    """An `async with` block around one request. Its timeout starts only when it has been admitted."""
+
+    __slots__ = ("_admission", "_give_up_at", "_priority", "_traffic", "_ttl", "sent_at", "timeout")
+
+    def __init__(self, traffic: Traffic, ttl: float, timeout: float, priority: Priority, give_up_at: float) -> None:
+        self.timeout = timeout
+        self._traffic = traffic
+        self._admission = traffic.in_this_loop().admission
+        self._ttl = ttl
+        self._priority = priority
+        self._give_up_at = give_up_at
+
+    async def __aenter__(self) -> Self:
+        await self._admission.enter(self._priority, self._give_up_at)
+        self.sent_at = clock.now()
+        self.timeout = self._traffic.timeout(self.timeout, self._ttl)
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if exc_type is not GeneratorExit:  # otherwise the event loop is gone
+            self._traffic.record(self.sent_at, exc)
+            self._admission.leave()
+
+
+_traffic: WeakKeyDictionary[Store, Traffic] = WeakKeyDictionary()
+
+
+def traffic_of(store: Store) -> Traffic:
+    """Return the one `Traffic` of a store."""
+    if traffic := _traffic.get(store):
+        return traffic
+    limit = store.max_in_flight if isinstance(store, BoundedStore) else _MAX_IN_FLIGHT
+    return _traffic.setdefault(store, Traffic(limit))

@@ -1,0 +1,96 @@
+"""What `async for` over an elector yields."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+from aioelect._core.campaign import Campaign
+from aioelect._core.settings import Settings
+from aioelect._core.term import LockTerm, State
+from aioelect._election.leader import Leader, observe
+from aioelect._protocols import Term
+from aioelect._util.tasks import spawn
+from aioelect.events import EndReason
+
+
+@dataclass(frozen=True, slots=True)
+class TermStarted:
+    """This instance leads. Start work with `term.start_soon()`, so that it ends with the term."""
+
+    term: Term
+
+
+@dataclass(frozen=True, slots=True)
+class TermEnded:
+    """This instance no longer leads, and its work has ended. `reason` is "released", or that of a `LeaseLost`."""
+
+    term: Term
+    reason: EndReason
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChanged:
+    """Another instance leads now, or this one, or nobody (None)."""
+
+    leader: Leader | None
+
+
+class Feed:
+    """The changing state of a campaign in the background. `task` runs it, and returns the error that ended it."""
+
+    def __init__(self, settings: Settings, campaign: Campaign, task: asyncio.Task[Exception | None]) -> None:
+        self.campaign = campaign
+        self.leader: Leader | None = None
+        self._settings = settings
+        self._task = task
+        self._observer: asyncio.Task[None] | None = None
+        task.add_done_callback(self._close)
+
+    def observe_leader(self) -> None:
+        """Keep `leader` up to date. That takes requests, so it begins only when somebody wants to know."""
+        if self._observer is None and not self._task.done():
+            self._observer = spawn(self._observe())
+
+    async def wait(self) -> bool:
+        """Wait for a change. If the campaign is over, raise the error that ended it, or return False."""
+        if not self._task.done():
+            return await self.campaign.changed.wait()
+        if not self._task.cancelled() and (error := self._task.result()):
+            raise error
+        return False
+
+    async def _observe(self) -> None:
+        async for leader in observe(self._settings, reached=True):
+            self.leader = leader
+            self.campaign.changed.notify()
+
+    def _close(self, _: object) -> None:
+        if self._observer:
+            self._observer.cancel()
+        self.campaign.changed.notify()
+
+
+class Events(AsyncIterator[TermStarted | TermEnded | LeaderChanged]):
+    """Each step compares the current state with what it has reported, so nothing piles up for a slow consumer."""
+
+    def __init__(self, feed: Feed) -> None:
+        self._feed = feed
+        self._term: LockTerm | None = None
+        self._leader: Leader | None = None
+        feed.observe_leader()
+
+    async def __anext__(self) -> TermStarted | TermEnded | LeaderChanged:
+        while True:
+            term = self._feed.campaign.term
+            # After a loss, don't wait for the release: while it gets no answer, another instance may begin to lead.
+            if self._term and (self._term is not term or (self._term.loss and self._term.state >= State.RELEASING)):
+                ended, self._term = self._term, None
+                return TermEnded(ended, ended.end_reason)
+            if term and not self._term and not term.stopping:
+                self._term = term
+                return TermStarted(term)
+            if self._leader != self._feed.leader:
+                self._leader = self._feed.leader
+                return LeaderChanged(self._leader)
+            if not await self._feed.wait():
+                raise StopAsyncIteration

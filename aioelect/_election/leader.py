@@ -1,0 +1,105 @@
+"""Who leads: reading it from the store, following it, and asking the leader to step down."""
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import dataclass, field
+
+from aioelect._core import timing
+from aioelect._core.poller import Poller
+from aioelect._core.records import Records
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._core.store import Holder, RecordStore
+from aioelect._core.term import LockTerm
+from aioelect._util import clock, validation
+
+_MAX_METADATA = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    """Who leads. None for what the store doesn't know.
+
+    Attributes:
+        identity: the name of the instance.
+        token: the store's token of its term. It differs from `term.token` if the leader has its own `tokens`.
+        metadata: what the leader has passed as `metadata`.
+    """
+
+    identity: str | None
+    token: int | None
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+
+def encode_metadata(metadata: object) -> str:
+    """Return metadata as a store keeps it."""
+    if isinstance(metadata, Mapping) and all(isinstance(part, str) for item in metadata.items() for part in item):
+        encoded = json.dumps(dict(metadata), separators=(",", ":"))
+        if len(encoded) <= _MAX_METADATA:
+            return encoded
+    raise validation.invalid_argument("metadata", metadata, f"a dict of strings, at most {_MAX_METADATA} bytes as JSON")
+
+
+async def read_leader(settings: Settings) -> Leader | None:
+    """Ask the store once."""
+    return _as_leader(await settings.read_holder(settings.name))
+
+
+async def observe(settings: Settings, *, reached: bool = False) -> AsyncGenerator[Leader | None, None]:
+    """Yield the leader, and then each change."""
+    poller = Poller(Retry(settings, "holder", persistent=True, reached=reached))
+    leader: Leader | None = None
+    reported: object = object()
+    expires_at = 0.0
+
+    async def read() -> float:
+        nonlocal leader, expires_at
+        holder = await settings.read_holder(settings.name)
+        remaining = settings.ttl if holder is None or holder.remaining is None else holder.remaining
+        leader, expires_at = _as_leader(holder), clock.now() + remaining
+        return min(remaining + timing.EXPIRY_LAG, settings.ttl)
+
+    with settings.store.watch(settings.name, poller.wake):
+        while True:
+            await poller.poll(read)
+            if poller.retry.error and clock.now() >= expires_at:
+                leader = None
+            if leader != reported:
+                reported = leader
+                yield leader
+
+
+async def request_step_down(settings: Settings) -> Leader | None:
+    """Record the token of the term that should end, so that no later term is affected."""
+    records = Records(settings, "request_step_down()")
+    if leader := await read_leader(settings):
+        await records.update(_step_down_record(settings), lambda _: str(leader.token))
+    return leader
+
+
+async def obey_step_down(settings: Settings, term: LockTerm) -> None:
+    """Resign when somebody asks for it. Returns when the term is stopping."""
+    if not isinstance(settings.store, RecordStore):
+        return
+    records, name = Records(settings, "request_step_down()"), _step_down_record(settings)
+    poller = Poller(Retry(settings, "record", persistent=True, reached=True))
+
+    async def read() -> float:
+        if await records.read(name) == str(term.granted.token):
+            term.drain()
+        return settings.ttl
+
+    with records.watch(name, poller.wake):
+        async with asyncio.TaskGroup() as group:
+            polling = group.create_task(poller.run(read))
+            await term.wait_stopping()
+            polling.cancel()  # a request in flight must not delay the handover
+
+
+def _step_down_record(settings: Settings) -> str:
+    return f"step-down:{settings.name}"
+
+
+def _as_leader(holder: Holder | None) -> Leader | None:
+    return None if holder is None else Leader(holder.identity, holder.token, json.loads(holder.metadata or "{}"))

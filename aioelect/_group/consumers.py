@@ -1,0 +1,122 @@
+"""`Consumers`: the campaigns of one instance for the partitions that are assigned to it."""
+
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+from aioelect._core.campaign import Campaign, call_work
+from aioelect._core.settings import Settings
+from aioelect._core.term import LockTerm
+from aioelect._group import assignment
+from aioelect._group.membership import Membership
+from aioelect._group.roster import Roster
+from aioelect._util import clock
+from aioelect._util.log import logger
+from aioelect._util.tasks import WaitGroup, join, spawn, wait_fully
+from aioelect.errors import StoreError
+
+_DECLINE_AFTER = 1 / 3  # of a ttl
+_DECLINE_FOR = 10  # ttls
+
+
+class Consumers:
+    """One run of `Partitions`. A partition that this instance keeps failing to serve is declined for a while."""
+
+    def __init__(
+        self, settings: Settings, count: int, consume: Callable[[int, LockTerm], Awaitable[object] | AsyncIterator[None]]
+    ) -> None:
+        self.identities: tuple[str, ...] = ()
+        self._settings = settings
+        self._count = count
+        self._consume = consume
+        self._membership = Membership(settings, f"partitions:{settings.name}", amend=self._amend, on_roster=self._follow)
+        self._campaigns: dict[int, Campaign] = {}
+        self._tasks = WaitGroup()
+        self._declined_at: dict[int, float] = {}
+        self._to_decline: set[int] = set()
+        self._stopped = False
+        self._error: Exception | None = None
+
+    def held(self) -> list[tuple[int, LockTerm]]:
+        """Return the partitions that have a term, in order. Any thread may ask."""
+        campaigns = sorted(self._campaigns.copy().items())
+        return [(number, term) for number, campaign in campaigns for term in campaign.terms()]
+
+    def terms(self) -> list[LockTerm]:
+        """Return the terms of the consumers."""
+        return [term for _, term in self.held()]
+
+    def store_error(self) -> StoreError | None:
+        """Return why the last request of the membership failed, if it did."""
+        return self._membership.error
+
+    def drain(self) -> None:
+        """Leave the group, so that the next holders are already waiting when our consumers have finished."""
+        self._stopped = True
+        self._membership.stop()
+        for campaign in self._campaigns.values():
+            campaign.drain()
+
+    def abort(self) -> None:
+        """Cancel the consumers, and leave the group."""
+        for campaign in self._campaigns.values():
+            campaign.abort()
+        self.drain()
+
+    async def run(self) -> None:
+        """Serve partitions until `drain()` or `abort()`."""
+        membership = spawn(self._membership.run())
+        try:
+            await join(membership, on_cancel=self.abort)
+        finally:
+            self.identities = ()
+            self.drain()
+            await wait_fully(self._tasks.wait, on_cancel=self.abort)
+        membership.result()
+        if self._error:
+            raise self._error
+
+    def _amend(self, roster: Roster) -> None:
+        key, ttl = self._membership.key, self._settings.ttl
+        if key in roster.members:
+            roster.members[key].data["count"] = self._count
+        assignment.balance(roster)
+        still = {number for number, at in self._declined_at.items() if clock.now() - at < _DECLINE_FOR * ttl}
+        assignment.decline(roster, key, still=still, again=self._to_decline)
+
+    def _follow(self, roster: Roster, rejoined: bool) -> None:
+        self.identities = tuple(sorted(member.identity for member in roster.members.values()))
+        assigned = set() if self._stopped else assignment.partitions_of(roster, self._membership.key)
+        for number in sorted(self._campaigns.keys() - assigned):
+            self._campaigns[number].drain()
+        for number in sorted(assigned - self._campaigns.keys()):
+            settings = replace(self._settings, name=f"{self._settings.name}:{number}")
+            self._campaigns[number] = Campaign(settings, reached=True, on_failure=partial(self._on_failure, number))
+            self._tasks.spawn(self._serve(number))
+        # After an outage of the store, failures say nothing about this instance.
+        alone = len(roster.members) == 1
+        self._to_decline = set() if rejoined or alone else set(filter(self._should_decline, assigned))
+        for number in sorted(self._to_decline):
+            name = self._settings.name
+            logger.warning("%s: partition %d keeps failing here, so it is passed to another instance", name, number)
+            self._declined_at[number] = clock.now()
+            self._membership.refresh()
+
+    def _on_failure(self, number: int) -> None:
+        if self._should_decline(number):
+            self._membership.refresh()
+
+    def _should_decline(self, number: int) -> bool:
+        limit, since_last = _DECLINE_AFTER * self._settings.ttl, clock.now() - self._declined_at.get(number, -math.inf)
+        return self._campaigns[number].failing_for() >= limit and since_last >= limit
+
+    async def _serve(self, number: int) -> None:
+        try:
+            await self._campaigns[number].run(partial(call_work, partial(self._consume, number)), forever=True)
+        except Exception as error:  # noqa: BLE001 - a mistake that affects all partitions; `run()` raises it
+            self._error = error
+            self.drain()
+        finally:
+            del self._campaigns[number]
+            self._membership.refresh()  # it may have been assigned to us again meanwhile

@@ -1,0 +1,174 @@
+"""`Membership`: this instance's place in a group, for partitions and schedulers.
+
+One record, the roster, lists the members. It is written only when something changes. A member shows that it is alive by
+holding a numbered lock, its slot. Slots are reused, so restarts leave nothing behind in the store. The members form a
+ring, in which each removes its successor once that slot is free, so an idle member's cost doesn't grow with the group.
+"""
+
+import asyncio
+import itertools
+import math
+import random
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from aioelect._core import timing
+from aioelect._core.acquire import acquire
+from aioelect._core.admission import Priority
+from aioelect._core.poller import Poller
+from aioelect._core.records import Records
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._core.term import LockTerm
+from aioelect._group.roster import Member, Roster
+from aioelect._util import clock
+from aioelect.errors import NotAcquired, StoreError
+
+_PROBATION = 2 / 3  # of a ttl, so a healthy newcomer is proven before the slot of a crashed one has expired
+_CUT_OFF_AFTER = 1 / 2  # of a ttl
+
+
+class Membership:
+    """Joins a group, follows its roster, and leaves it on `stop()`.
+
+    Args:
+        name: of the group's record, and the prefix of its slots.
+        amend: changes a roster before it is written. It is also called after we have left.
+        on_roster: receives each roster that was read, and whether we had to add ourselves to it.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        name: str,
+        *,
+        amend: Callable[[Roster], None],
+        on_roster: Callable[[Roster, bool], None],
+    ) -> None:
+        self.key = secrets.token_hex(6)
+        self._name = name
+        self._amend = amend
+        self._on_roster = on_roster
+        self._settings = Settings(
+            settings.store, settings.traffic, name, "lock", settings.ttl, settings.identity, priority=Priority.LEADERSHIP
+        )
+        self._records = Records(self._settings, "A group")
+        self._poller = Poller(Retry(settings, "record", persistent=True))
+        self._slot: int | None = None
+        self._term: LockTerm | None = None
+        self._proven_at = math.inf
+
+    @property
+    def error(self) -> StoreError | None:
+        """Why the last request failed, if it did."""
+        return self._poller.retry.error
+
+    def refresh(self) -> None:
+        """Read and amend the roster soon."""
+        self._poller.wake()
+
+    def restart_probation(self) -> None:
+        """Let proven members take our work, because we have failed to do it."""
+        self._proven_at = clock.now() + _PROBATION * self._settings.ttl
+        self.refresh()
+
+    async def read(self) -> Roster:
+        """Read the roster now, without acting on it."""
+        return Roster.decode(await self._records.read(self._name))
+
+    def stop(self) -> None:
+        """Leave the group."""
+        self._poller.stop()
+
+    async def run(self) -> None:
+        """Be a member until `stop()`. Raise `StoreRejected` if the first request fails permanently."""
+        try:
+            with self._records.watch(self._name, self._poller.wake):
+                await self._poller.run(self._step)
+        finally:
+            if self._term:
+                await self._leave(self._term)
+
+    async def _step(self) -> float:
+        try:
+            if self._term is None or self._term.stopping:
+                await self._acquire_slot()
+            roster = await self._attend()
+            pause = min(await self._check_successor(roster), self._settings.ttl)
+        except StoreError:
+            # A member that can renew its slot but can't follow the roster would be given work that it never sees.
+            if self._term and clock.now() - self._poller.retry.failing_since > _CUT_OFF_AFTER * self._settings.ttl:
+                self._term.abort()
+            raise
+        return pause if roster.members[self.key].proven else min(pause, self._proven_at - clock.now())
+
+    async def _acquire_slot(self) -> None:
+        members = (await self.read()).members
+        taken = {member.slot for key, member in members.items() if key != self.key}
+        for attempt in itertools.count():
+            if self._slot is None or self._slot in taken:
+                # The choice widens with each collision, since many instances may be starting together.
+                self._slot = random.choice([slot for slot in range(len(taken) + 2**attempt) if slot not in taken])
+            try:
+                self._term = await acquire(replace(self._settings, name=self._slot_name(self._slot)), 0)
+            except NotAcquired:
+                taken.add(self._slot)
+            else:
+                self._term.on_state_change = self.refresh
+                self._proven_at = clock.now() + _PROBATION * self._settings.ttl
+                return
+
+    async def _attend(self) -> Roster:
+        """Make sure that we are in the roster, and act on it."""
+        joined = False
+
+        def attend(roster: Roster) -> None:
+            nonlocal joined
+            assert self._slot is not None
+            joined |= self.key not in roster.members
+            data = roster.members[self.key].data if self.key in roster.members else {}
+            roster.members = {key: member for key, member in roster.members.items() if member.slot != self._slot}
+            proven = clock.now() >= self._proven_at
+            roster.members[self.key] = Member(self._settings.current_identity(), self._slot, proven, data)
+
+        roster = await self._update(attend)
+        self._on_roster(roster, joined or self.error is not None)  # the reply to an earlier write may have been lost
+        return roster
+
+    async def _check_successor(self, roster: Roster) -> float:
+        """Remove the next member if it is dead. Return the seconds until the next check."""
+        successor = roster.successor(self.key)
+        if successor is None:
+            return math.inf
+        holder = await self._settings.read_holder(self._slot_name(roster.members[successor].slot))
+        if holder is None:
+            await self._update(partial(_remove, successor))
+            return 0.0
+        return math.inf if holder.remaining is None else holder.remaining + timing.EXPIRY_LAG
+
+    async def _leave(self, term: LockTerm) -> None:
+        try:
+            with suppress(StoreError, TimeoutError):  # then our predecessor removes us
+                async with asyncio.timeout(timing.RELEASE_TIMEOUT):
+                    await self._update(partial(_remove, self.key))
+        finally:
+            await term.end()
+
+    async def _update(self, change: Callable[[Roster], None]) -> Roster:
+        def rewrite(record: str | None) -> str:
+            roster = Roster.decode(record)
+            change(roster)
+            self._amend(roster)
+            return roster.encode()
+
+        return Roster.decode(await self._records.update(self._name, rewrite))
+
+    def _slot_name(self, slot: int) -> str:
+        return f"{self._name}:{slot}"
+
+
+def _remove(key: str, roster: Roster) -> None:
+    roster.members.pop(key, None)
