@@ -8,9 +8,9 @@ import redis
 from redis.asyncio import Redis, RedisCluster
 
 from aioelect._core.admission import Priority
-from aioelect._core.traffic import traffic_of
 from aioelect._core.settings import Settings, TokenSource
 from aioelect._core.store import LimitedStore, Store
+from aioelect._core.traffic import traffic_of
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError

@@ -21,6 +21,7 @@ from aioelect import (
     Term,
     TermEnded,
     TermStarted,
+    UsageError,
     events,
 )
 from aioelect.testing import Faults, MemoryStore, virtual_time
@@ -229,18 +230,18 @@ async def test_returning_work_keeps_the_lead(elector: Elector, caplog: pytest.Lo
 
 @virtual_time
 async def test_misuse(elector: Elector) -> None:
-    with pytest.raises(ConfigurationError, match="async with"):
+    with pytest.raises(UsageError, match="async with"):
         aiter(elector)
     with pytest.raises(ConfigurationError, match="function itself"):
         await elector.run(forever())  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match="async def"):
         await elector.run(repr)  # type: ignore[arg-type]
-    with pytest.raises(ConfigurationError, match="resign"):
+    with pytest.raises(UsageError, match="resign"):
         await elector.run(lambda term: term.release())
     with pytest.raises(ConfigurationError, match="metadata"):
         Elector(MemoryStore(), "a", metadata={"url": "x" * 1024})
     async with elector:
-        with pytest.raises(ConfigurationError, match="already running"):
+        with pytest.raises(UsageError, match="already running"):
             await elector.run(forever)
 
 
@@ -342,3 +343,49 @@ async def test_step_down_ends_one_term(elector: Elector, store: MemoryStore) -> 
         assert await outsider.leader() is None
         await asyncio.sleep(100)
         assert await outsider.leader() == Leader("pod-1", 2)
+
+
+@pytest.mark.parametrize("lost_first", ["leadership", "lock"])
+@virtual_time
+async def test_leader_that_also_loses_a_lock_is_cancelled_once(
+    elector: Elector, faults: Faults, lost_first: str
+) -> None:
+    terms, cleaned_up = dict[str, Term](), asyncio.Event()
+
+    async def work(term: Term) -> None:
+        async with FencedLock(faults, "b") as inner:
+            terms.update(leadership=term, lock=inner)
+            try:
+                await forever()
+            finally:
+                await asyncio.sleep(0.5)
+                cleaned_up.set()
+
+    async with elector.running(work):
+        await asyncio.sleep(1)
+        first, (second,) = terms.pop(lost_first), terms.values()
+        await faults.lose(first)
+        await asyncio.sleep(0.1)
+        await faults.lose(second)
+        await asyncio.sleep(0.5)
+        assert cleaned_up.is_set()
+
+
+@virtual_time
+async def test_failed_renewal_cancels_the_work_and_its_tasks(elector: Elector, faults: Faults) -> None:
+    elapsed, cancelled_at = stopwatch(), []
+
+    async def wait() -> None:
+        try:
+            await forever()
+        finally:
+            cancelled_at.append(elapsed())
+
+    async def work(term: Term) -> None:
+        term.start_soon(wait)
+        faults.partition()
+        await wait()
+
+    async with elector.running(work):
+        await asyncio.sleep(30)
+    assert cancelled_at == [12, 12]

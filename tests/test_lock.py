@@ -6,6 +6,7 @@ import pickle
 import weakref
 from collections.abc import AsyncGenerator
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import redis
 
 from aioelect import (
     ConfigurationError,
+    Elector,
     FencedLock,
     Lease,
     LeaseLost,
@@ -21,6 +23,8 @@ from aioelect import (
     Semaphore,
     StoreRejected,
     StoreUnavailable,
+    Term,
+    UsageError,
     aclose,
     events,
 )
@@ -176,7 +180,7 @@ async def test_decorator() -> None:
         return elapsed()
 
     assert list(await asyncio.gather(pay(1), pay(1), pay(2))) == [1, 2, 1]
-    with pytest.raises(ConfigurationError, match="decorator"):
+    with pytest.raises(UsageError, match="decorator"):
         await lock.acquire()
 
 
@@ -185,20 +189,18 @@ async def test_not_reentrant() -> None:
     lock = FencedLock(store := MemoryStore(), "a")
     async with lock as term:
         for again in lock, FencedLock(store, "a"):
-            with pytest.raises(ConfigurationError, match="already holds"):
+            with pytest.raises(UsageError, match="already holds"):
                 await again.__aenter__()
         term.check()
 
 
 @virtual_time
-async def test_stranger_releases_nothing() -> None:
+async def test_other_tasks_and_threads_cannot_release_the_term_of_a_block() -> None:
     lock = FencedLock(store := MemoryStore(), "a")
     async with lock as term:
-        with pytest.raises(ConfigurationError, match=r"acquire\(\)"):
-            await asyncio.create_task(lock.__aexit__(None, None, None))
-        with pytest.raises(ConfigurationError, match=r"resign\(\)"):
+        with pytest.raises(UsageError, match=r"resign\(\)"):
             await asyncio.create_task(term.release())
-        with pytest.raises(ConfigurationError, match="event loop"):
+        with pytest.raises(UsageError, match="event loop"):
             await asyncio.to_thread(term.resign)
         assert await is_held(store)
 
@@ -214,35 +216,129 @@ async def test_entered_by_a_task_that_ends() -> None:
 
 
 @virtual_time
-async def test_abandoned_generators() -> None:
-    limit = Semaphore(store := MemoryStore(), "a", permits=3)
+async def test_exit_without_an_open_block_raises() -> None:
+    with pytest.raises(UsageError, match="no block"):
+        await FencedLock(MemoryStore(), "a").__aexit__(None, None, None)
 
-    async def stream() -> AsyncGenerator[None, None]:
-        async with limit:
-            yield
 
-    async def hang_up() -> None:
-        await anext(stream())
-
-    await hang_up()
-    await asyncio.sleep(1)
-    assert not await store.names(timeout=1)
+async def stream(limit: Semaphore) -> AsyncGenerator[Term, None]:
     async with limit as term:
-        await asyncio.gather(hang_up(), hang_up())
-        await asyncio.sleep(1)
-        term.check()
+        yield term
+
+
+async def start(generator: AsyncGenerator[Term, None]) -> Term:
+    return await anext(generator)
+
+
+@virtual_time
+async def test_ambiguous_exit_releases_no_permit(caplog: pytest.LogCaptureFixture) -> None:
+    limit = Semaphore(MemoryStore(), "a", permits=2)
+    first, second = stream(limit), stream(limit)
+    terms = [await start(first), await asyncio.create_task(start(second))]
+    with pytest.raises(UsageError, match="Semaphore object of its own"):
+        await asyncio.create_task(start(first))
+    assert all(term.is_valid for term in terms)
+    assert "Semaphore object of its own" in caplog.text
+    await second.aclose()
+
+
+@virtual_time
+async def test_entry_after_an_ambiguous_exit_raises_instead_of_hanging() -> None:
+    limit = Semaphore(MemoryStore(), "a", permits=2)
+    await asyncio.gather(limit.__aenter__(), limit.__aenter__())
+    for call in limit.__aexit__(None, None, None), limit.__aenter__():
+        with pytest.raises(UsageError, match="Semaphore object of its own"):
+            await call
+
+
+@virtual_time
+async def test_generators_with_their_own_semaphore_release_their_own_permit() -> None:
+    store = MemoryStore()
+    first, second = (stream(Semaphore(store, "a", permits=2)) for _ in range(2))
+    terms = [await start(first), await asyncio.create_task(start(second))]
+    await asyncio.create_task(first.aclose())
+    assert [term.is_valid for term in terms] == [False, True]
+    del second  # a client that hangs up leaves its generator to the garbage collector
     await asyncio.sleep(1)
     assert not await store.names(timeout=1)
 
 
 @virtual_time
-async def test_permits_entered_by_tasks_that_end() -> None:
-    limit = Semaphore(store := MemoryStore(), "a", permits=3)
-    await asyncio.gather(limit.__aenter__(), limit.__aenter__())
-    for still_held in 2, 0:  # the first exit could mean either
-        await limit.__aexit__(None, None, None)
+async def test_leader_that_enters_a_lock_of_the_same_name_gets_an_error() -> None:
+    store = MemoryStore()
+    with pytest.raises(UsageError, match="not reentrant"):
+        await Elector(store, "a").run(lambda _: FencedLock(store, "a").acquire())
+
+
+@virtual_time
+async def test_child_that_waits_for_its_parents_lock_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    lock = FencedLock(MemoryStore(), "a")
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(100), lock:
+            await asyncio.gather(lock.acquire())
+    assert caplog.text.count("possible deadlock") == 1
+
+
+@virtual_time
+async def test_ordinary_contention_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    lock = FencedLock(MemoryStore(), "a")
+
+    @lock
+    async def hold() -> None:
+        await asyncio.sleep(100)
+
+    async with lock:
+        children = asyncio.gather(hold(), hold(), hold())
         await asyncio.sleep(1)
-        assert len(await store.names(timeout=1)) == still_held
+    await children
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("kind", [FencedLock, partial(Semaphore, permits=1)], ids=["lock", "semaphore"])
+@virtual_time
+async def test_try_acquire_makes_one_attempt_and_renews(kind: type[FencedLock]) -> None:
+    lock = kind(MemoryStore(), "a")
+    term = await lock.try_acquire()
+    await asyncio.sleep(100)
+    assert term and term.is_valid
+    assert await lock.try_acquire() is None
+
+
+@virtual_time
+async def test_try_acquire_succeeds_if_the_task_ahead_of_it_is_cancelled() -> None:
+    faults = Faults(MemoryStore())
+    faults.delay(1)
+    lock = FencedLock(faults, "a")
+    first, second = asyncio.create_task(lock.acquire()), asyncio.create_task(lock.try_acquire())
+    await asyncio.sleep(0.1)
+    first.cancel()
+    faults.heal()
+    assert await second
+
+
+@virtual_time
+async def test_lease_block_is_cancelled_at_the_deadline() -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost, match=r"term\.renew\(\)"):
+        async with Lease(MemoryStore(), "a", ttl=10):
+            await forever()
+    assert elapsed() == 8
+
+
+@virtual_time
+async def test_acquired_lease_expires_without_cancelling_its_caller() -> None:
+    term = await Lease(MemoryStore(), "a", ttl=10).acquire()
+    await asyncio.sleep(8.1)
+    assert not term.is_valid
+
+
+@virtual_time
+async def test_lease_waits_only_if_asked() -> None:
+    store = MemoryStore()
+    await Lease(store, "a", ttl=10).acquire()
+    with pytest.raises(NotAcquired):
+        await Lease(store, "a").acquire()
+    assert await Lease(store, "a", wait=10).acquire()
 
 
 @virtual_time

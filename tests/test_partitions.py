@@ -7,7 +7,7 @@ import pytest
 
 from aioelect import ConfigurationError, Partition, Partitions
 from aioelect.testing import Faults, MemoryStore, virtual_time
-from support.virtual import ignore_cancellation
+from support.virtual import forever, ignore_cancellation
 
 
 class Group(AsyncExitStack):
@@ -88,12 +88,89 @@ async def test_failing_consumer_disturbs_no_other() -> None:
 
 
 @virtual_time
-async def test_stuck_member_leaves_the_group() -> None:
-    async with Group() as group, Partitions(group.store, "a", count=2).running(lambda _: ignore_cancellation(200)):
-        await asyncio.sleep(1)
+async def test_partition_of_a_stuck_consumer_passes_to_another_instance() -> None:
+    async def consume(partition: Partition) -> None:
+        partition.term.resign()
+        await ignore_cancellation(200)
+
+    async with Group() as group:
         healthy = await group.join(count=2)
+        async with Partitions(group.store, "a", count=2).running(consume) as stuck:
+            await asyncio.sleep(60)
+            assert len(healthy.held) == 2
+            assert not stuck.health().live
+
+
+@virtual_time
+async def test_crash_looping_instance_takes_no_partitions() -> None:
+    async with Group() as group:
+        await group.join()
+        await group.join()
+        await asyncio.sleep(15)
+        for _ in range(30):
+            await group.join(faults := Faults(group.store))
+            faults.partition()
+            assert len(group.busy) == 12
+        assert group.starts == 12 + 6
+
+
+@virtual_time
+async def test_rolling_deploy_hands_over_at_once() -> None:
+    async with Group() as group:
+        old = [await group.join() for _ in range(3)]
+        await asyncio.sleep(15)
+        for member in old:
+            await group.join()
+            member.stop()
+            await asyncio.sleep(1.1)
+            assert len(group.busy) == 12
+
+
+async def fail(_: object) -> int:
+    raise KeyError
+
+
+@pytest.mark.parametrize("sickness", ["consumer", "token source", "acquire", "record"])
+@virtual_time
+async def test_healthy_instance_takes_over_from_sick_ones(sickness: str) -> None:
+    async with Group() as group:
+        await group.join()
+        for _ in range(2):
+            faults = Faults(group.store)
+            sick = Partitions(faults, "a", count=12, tokens=fail if sickness == "token source" else None)
+            await group.enter_async_context(sick.running(fail if sickness == "consumer" else group.consume))
+            await asyncio.sleep(0.001)
+            if sickness == "acquire" or sickness == "record":  # noqa: PLR1714 - mypy narrows this form
+                faults.fail_next(10**6, request=sickness)
+        await asyncio.sleep(30)
+        assert len(group.busy) == 12
+
+
+@virtual_time
+async def test_partition_that_fails_everywhere_goes_to_the_instance_that_recovers() -> None:
+    store, recovered = MemoryStore(), asyncio.Event()
+    members = [Partitions(Faults(store), "a", count=1) for _ in range(3)]
+    async with AsyncExitStack() as stack:
+        for member in members[:2]:
+            await stack.enter_async_context(member.running(fail))
+        await stack.enter_async_context(members[2].running(lambda _: forever() if recovered.is_set() else fail(_)))
         await asyncio.sleep(100)
-        assert len(healthy.held) == 2
+        recovered.set()
+        await asyncio.sleep(30)
+        assert members[2].held
+
+
+@virtual_time
+async def test_restarts_reuse_the_names_of_member_locks() -> None:
+    names = set[str]()
+    async with Group() as group:
+        await group.join(count=1)
+        for _ in range(50):
+            member = await group.join(count=1)
+            names.update(await group.store.names(timeout=1))
+            member.stop()
+            await asyncio.sleep(1)
+    assert len(names) == 3
 
 
 @virtual_time

@@ -13,7 +13,7 @@ from redis import exceptions
 from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
-from aioelect import ConfigurationError, LeaseLost, NotAcquired, StoreRejected, StoreUnavailable, aclose
+from aioelect import LeaseLost, NotAcquired, StoreRejected, StoreUnavailable, UsageError, aclose
 from aioelect.redispy import Lock, LockLost
 from support.proxy import Proxy
 from support.servers import Server
@@ -179,8 +179,8 @@ async def test_errors_fit_both_libraries(own_server: Server, connect: Connect) -
     await assert_raises(exceptions.ConnectionError, StoreUnavailable)
 
 
-async def test_nesting_is_refused(redis: Redis) -> None:
-    with pytest.raises(ConfigurationError, match="already holds"):
+async def test_nesting_raises_instead_of_hanging(redis: Redis) -> None:
+    with pytest.raises(UsageError, match="already holds"):
         async with Lock(redis, "stock"), Lock(redis, "stock"):
             pass
 

@@ -3,12 +3,13 @@
 import asyncio
 import threading
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Literal
 
 import anyio
 import pytest
 
-from aioelect import FencedLock, LeaseLost, StoreUnavailable
+from aioelect import FencedLock, LeaseLost, StoreUnavailable, Term
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
@@ -277,3 +278,74 @@ async def test_every(lock: FencedLock, missed: Literal["skip", "catch_up"], expe
         steps.append(elapsed())
         await asyncio.sleep(3.5 if steps == [0] else 0)
     assert (steps, elapsed()) == (expected, 5.5)
+
+
+@pytest.mark.parametrize("lost_first", ["a", "b"])
+@virtual_time
+async def test_losing_two_nested_locks_cancels_once(faults: Faults, lock: FencedLock, lost_first: str) -> None:
+    async def lose(*terms: Term) -> None:
+        for term in sorted(terms, key=lambda term: term.name != lost_first):
+            await faults.lose(term)
+            await asyncio.sleep(0.1)
+
+    cleaned_up = False
+    with pytest.raises(LeaseLost, match="'a'"):
+        async with lock as outer, FencedLock(faults, "b") as inner:
+            losing = asyncio.create_task(lose(outer, inner))
+            try:
+                await forever()
+            finally:
+                await asyncio.sleep(0.5)
+                cleaned_up = True
+    await losing
+    assert cleaned_up
+    assert (task := asyncio.current_task()) and task.cancelling() == 0
+
+
+@pytest.mark.parametrize("inner_ttl", [9.9, 10.1, 60])
+@virtual_time
+async def test_inner_release_does_not_use_up_the_outer_grace_period(
+    faults: Faults, lock: FencedLock, inner_ttl: float
+) -> None:
+    cleaned_up = False
+    with pytest.raises(LeaseLost):
+        async with lock:
+            try:
+                async with FencedLock(faults, "b", ttl=inner_ttl):
+                    faults.partition()
+                    await forever()
+            finally:
+                await asyncio.sleep(0.5)
+                cleaned_up = True
+    assert cleaned_up
+
+
+@virtual_time
+async def test_task_started_during_the_cleanup_never_runs(lock: FencedLock) -> None:
+    started = asyncio.Queue[int]()
+    async with lock as term:
+        term.start_soon(forever)
+        await asyncio.sleep(1)
+        term.start_soon(started.put, 1)
+        term.resign()
+        try:
+            await forever()
+        finally:
+            term.start_soon(started.put, 2)
+            await asyncio.sleep(1)
+    assert started.empty()
+
+
+@virtual_time
+async def test_task_inherits_the_context_of_its_starter(lock: FencedLock) -> None:
+    variable, seen = ContextVar[int]("variable"), []
+
+    async def read() -> None:
+        seen.append(variable.get())
+
+    async with lock as term:
+        for value in 1, 2:
+            variable.set(value)
+            term.start_soon(read)
+        await asyncio.sleep(1)
+    assert seen == [1, 2]

@@ -35,7 +35,7 @@ async def acquire(settings: Settings, wait: float | None, retry: Retry | None = 
 
 
 class _Acquisition:
-    """The attempts for one term. They share an owner value, so each recognizes a lock whose grant was lost in transit."""
+    """The attempts for one term. They share an owner value, so each recognizes a grant whose reply was lost."""
 
     def __init__(self, settings: Settings, queue: LocalQueue, waiter: str, retry: Retry) -> None:
         self._settings = settings

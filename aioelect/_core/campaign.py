@@ -25,13 +25,10 @@ R = TypeVar("R")
 class Campaign:
     """One instance's bid for one name, until `drain()` or `abort()`."""
 
-    def __init__(
-        self, settings: Settings, *, reached: bool = False, on_failure: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, settings: Settings, *, reached: bool = False) -> None:
         self.term: LockTerm | None = None  # from its grant until its release is done
         self.changed = Signal()
         self._settings = settings
-        self._on_failure = on_failure
         self._retry = Retry(settings, "acquire", persistent=True, reached=reached)
         self._interrupter = Interrupter(timing.grace(settings.ttl, lost=True))
         self._failures = 0  # of the work or the token source, in a row
@@ -141,7 +138,6 @@ class Campaign:
         if not self._failures:
             self._first_failure_at = self._last_failure_at
         self._failures += 1
-        self._on_failure()
 
     def _forget_failures(self) -> None:
         self._failures, self._last_failure_at = 0, self._first_failure_at
@@ -164,7 +160,7 @@ async def call_work(work: Callable[[LockTerm], Awaitable[R] | AsyncIterator[None
 
 
 async def _lead(term: LockTerm, work: Callable[[LockTerm], Awaitable[R]]) -> list[R]:
-    """Run the work in the term's task group, and end the term. Return its result, if it finished without being asked."""
+    """Run the work in the term's task group, and end the term. Return its result, unless it was told to stop."""
     results: list[R] = []
 
     async def run_work() -> None:

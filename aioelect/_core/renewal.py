@@ -10,7 +10,7 @@ from aioelect._core.settings import Settings
 from aioelect._core.store import Claim, Locking
 from aioelect._util import clock
 from aioelect._util.tasks import spawn
-from aioelect.errors import LossReason, StoreError
+from aioelect.errors import LossReason, StoreError, StoreUnavailable
 
 
 class Renewal:
@@ -91,6 +91,8 @@ class Renewal:
         self._timer = _call_later(min(self._expected_answer_time(), self.remaining() / 2), self._on_overdue)
 
     def _on_overdue(self) -> None:
+        if not self._retry.error:
+            self._retry.failed(StoreUnavailable("the store hasn't answered yet", reason="timeout"))
         self._attempts += (spawn(self._keep_trying(self._expected_answer_time)),)
         self._timer = _call_later(self.remaining(), self._on_deadline)
 

@@ -130,10 +130,11 @@ class Work:
     async def _run_group(self) -> None:
         if self._cancelled:
             return
-        async with anyio.create_task_group() as self._group:
+        async with anyio.create_task_group() as group:
+            self._group = group
             try:
                 for child in self._starting:
-                    self._group.start_soon(self._run_child, child)
+                    group.start_soon(self._run_child, child)
                 await anyio.sleep_forever()
             finally:
                 self._group = None

@@ -219,7 +219,8 @@ class Elector(Service):
             The leader that was asked, or None if nobody leads.
 
         Raises:
-            StoreError: the store didn't answer, or rejected the request. As after a cancellation, the request may still arrive.
+            StoreError: the store didn't answer, or rejected the request. As after a cancellation, the request may
+                still arrive.
             ConfigurationError: the store keeps no records.
         """
         return await request_step_down(self._settings)

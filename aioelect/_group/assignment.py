@@ -37,7 +37,7 @@ def balance(roster: Roster) -> None:
 
 
 def decline(roster: Roster, key: str, *, still: Collection[int], again: Collection[int]) -> None:
-    """Keep the member's entries only for the partitions in `still`, and make it the latest to decline those in `again`."""
+    """Keep a member's entries only for the partitions in `still`, and put it last for those in `again`."""
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     for number in again:
         declined[str(number)] = [*(other for other in declined.get(str(number), ()) if other != key), key]

@@ -1,5 +1,6 @@
 """`Consumers`: the campaigns of one instance for the partitions that are assigned to it."""
 
+import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -24,13 +25,18 @@ class Consumers:
     """One run of `Partitions`. A partition that this instance keeps failing to serve is declined for a while."""
 
     def __init__(
-        self, settings: Settings, count: int, consume: Callable[[int, LockTerm], Awaitable[object] | AsyncIterator[None]]
+        self,
+        settings: Settings,
+        count: int,
+        consume: Callable[[int, LockTerm], Awaitable[object] | AsyncIterator[None]],
     ) -> None:
         self.identities: tuple[str, ...] = ()
         self._settings = settings
         self._count = count
         self._consume = consume
-        self._membership = Membership(settings, f"partitions:{settings.name}", amend=self._amend, on_roster=self._follow)
+        self._membership = Membership(
+            settings, f"partitions:{settings.name}", amend=self._amend, on_roster=self._follow
+        )
         self._campaigns: dict[int, Campaign] = {}
         self._tasks = WaitGroup()
         self._declined_at: dict[int, float] = {}
@@ -66,10 +72,11 @@ class Consumers:
 
     async def run(self) -> None:
         """Serve partitions until `drain()` or `abort()`."""
-        membership = spawn(self._membership.run())
+        membership, watchdog = spawn(self._membership.run()), spawn(self._watch_for_failures())
         try:
             await join(membership, on_cancel=self.abort)
         finally:
+            watchdog.cancel()
             self.identities = ()
             self.drain()
             await wait_fully(self._tasks.wait, on_cancel=self.abort)
@@ -92,7 +99,7 @@ class Consumers:
             self._campaigns[number].drain()
         for number in sorted(assigned - self._campaigns.keys()):
             settings = replace(self._settings, name=f"{self._settings.name}:{number}")
-            self._campaigns[number] = Campaign(settings, reached=True, on_failure=partial(self._on_failure, number))
+            self._campaigns[number] = Campaign(settings, reached=True)
             self._tasks.spawn(self._serve(number))
         # After an outage of the store, failures say nothing about this instance.
         alone = len(roster.members) == 1
@@ -103,9 +110,11 @@ class Consumers:
             self._declined_at[number] = clock.now()
             self._membership.refresh()
 
-    def _on_failure(self, number: int) -> None:
-        if self._should_decline(number):
-            self._membership.refresh()
+    async def _watch_for_failures(self) -> None:
+        while True:
+            await asyncio.sleep(_DECLINE_AFTER * self._settings.ttl / 2)
+            if len(self.identities) > 1 and any(map(self._should_decline, self._campaigns)):
+                self._membership.refresh()
 
     def _should_decline(self, number: int) -> bool:
         limit, since_last = _DECLINE_AFTER * self._settings.ttl, clock.now() - self._declined_at.get(number, -math.inf)

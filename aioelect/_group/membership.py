@@ -53,7 +53,13 @@ class Membership:
         self._amend = amend
         self._on_roster = on_roster
         self._settings = Settings(
-            settings.store, settings.traffic, name, "lock", settings.ttl, settings.identity, priority=Priority.LEADERSHIP
+            settings.store,
+            settings.traffic,
+            name,
+            "lock",
+            settings.ttl,
+            settings.identity,
+            priority=Priority.LEADERSHIP,
         )
         self._records = Records(self._settings, "A group")
         self._poller = Poller(Retry(settings, "record", persistent=True))
@@ -100,7 +106,8 @@ class Membership:
             pause = min(await self._check_successor(roster), self._settings.ttl)
         except StoreError:
             # A member that can renew its slot but can't follow the roster would be given work that it never sees.
-            if self._term and clock.now() - self._poller.retry.failing_since > _CUT_OFF_AFTER * self._settings.ttl:
+            cut_off = clock.now() - self._poller.retry.failing_since > _CUT_OFF_AFTER * self._settings.ttl
+            if cut_off and self._term and not self._term.stopping:
                 self._term.abort()
             raise
         return pause if roster.members[self.key].proven else min(pause, self._proven_at - clock.now())

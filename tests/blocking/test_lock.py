@@ -187,7 +187,7 @@ def test_bad_url_is_not_shown() -> None:
 
 def test_health_follows_the_elector() -> None:
     elector = Elector(MemoryStore(), "jobs", ttl=600)
-    assert not elector.health().campaigning
+    assert not elector.health().running
     with elector:
         eventually_sync(lambda: elector.health().leading, 30)
         assert elector.health().ready

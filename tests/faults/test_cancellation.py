@@ -42,10 +42,12 @@ async def cancel_after(count: int, how: str, form: str) -> bool:
     async def work(term: Term) -> None:
         try:
             await turns(5)
-        finally:
-            await turns(10)
-            if not term.is_valid:
-                unprotected.append(term)
+        except asyncio.CancelledError:
+            unprotected.append(term)  # and it stays there if the cleanup is interrupted, or runs without the lock
+            await asyncio.sleep(0.0003)
+            if term.is_valid:
+                unprotected.remove(term)
+            raise
 
     async def main() -> None:
         with scope:
@@ -56,9 +58,11 @@ async def cancel_after(count: int, how: str, form: str) -> bool:
     if task.done():
         task.result()
         return False
+    interrupted = []
     if how == "anyio":
         scope.cancel()
     elif how == "all tasks":
+        interrupted = unprotected.copy()  # by this test, since their cleanup has already begun
         for other in asyncio.all_tasks() - {asyncio.current_task()}:
             other.cancel()
     else:
@@ -72,15 +76,15 @@ async def cancel_after(count: int, how: str, form: str) -> bool:
     assert not await store.names(timeout=1)
     await asyncio.wait_for(use(form, store, work), 1)
     await asyncio.sleep(1)
-    assert not unprotected and len(asyncio.all_tasks()) == 1
+    assert set(unprotected) <= set(interrupted) and len(asyncio.all_tasks()) == 1
     return True
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .*supervise")  # anyio warns if its task is cancelled before it starts
+@pytest.mark.filterwarnings("ignore:coroutine .*_run_child")  # anyio warns if its task is cancelled before it starts
 @pytest.mark.parametrize("form", ["lock", "semaphore", "run", "running", "lead", "partitions"])
 @pytest.mark.parametrize("how", ["once", "repeatedly", "anyio", "all tasks"])
 @virtual_time
-async def test_at_every_await(how: str, form: str) -> None:
+async def test_cancellation_at_every_await_lets_cleanup_finish_and_leaves_nothing(how: str, form: str) -> None:
     count = 0
     while await cancel_after(count, how, form):
         count += 1
