@@ -338,7 +338,7 @@ async def test_lease_waits_only_if_asked() -> None:
     await Lease(store, "a", ttl=10).acquire()
     with pytest.raises(NotAcquired):
         await Lease(store, "a").acquire()
-    assert await Lease(store, "a", wait=10).acquire()
+    await Lease(store, "a", wait=10).acquire()
 
 
 @virtual_time

@@ -140,8 +140,8 @@ async def test_healthy_instance_takes_over_from_sick_ones(sickness: str) -> None
             sick = Partitions(faults, "a", count=12, tokens=fail if sickness == "token source" else None)
             await group.enter_async_context(sick.running(fail if sickness == "consumer" else group.consume))
             await asyncio.sleep(0.001)
-            if sickness == "acquire" or sickness == "record":  # noqa: PLR1714 - mypy narrows this form
-                faults.fail_next(10**6, request=sickness)
+            if sickness in ("acquire", "record"):
+                faults.fail_next(10**6, request="acquire" if sickness == "acquire" else "record")
         await asyncio.sleep(30)
         assert len(group.busy) == 12
 
