@@ -72,6 +72,7 @@ nav:
       - docs/architecture.md
       - CONTRIBUTING.md
       - tests/README.md
+      - The simulator: tests/simulation/README.md
       - SECURITY.md
       - CHANGELOG.md
 

@@ -19,6 +19,7 @@ PAGES = [
     "SECURITY.md",
     "examples/README.md",
     "tests/README.md",
+    "tests/simulation/README.md",
     "benchmarks/results.md",
 ]
 LINK = re.compile(r"(\]\(|^\[[^\]]+\]: )(?!https?:)([^)#\s]+)(#[^)\s]+)?", re.MULTILINE)

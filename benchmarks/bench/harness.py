@@ -23,6 +23,12 @@ def in_processes(*mains: Main[T]) -> list[T]:
         return list(pool.map(_run, mains))
 
 
+def in_fresh_process(function: Callable[[], T]) -> T:
+    """Call a function in a fresh process, and return its result."""
+    with ProcessPoolExecutor(1, _FORK) as pool:
+        return pool.submit(function).result()
+
+
 @contextmanager
 def in_background(main: Main[object]) -> Iterator[None]:
     """Run an async function in a fresh process, and kill that at the end of the block."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from pathlib import Path
 
-from bench import cost, kubernetes, latency, scheduler, throughput
+from bench import cost, fleet, kubernetes, latency, scheduler, throughput
 from bench.harness import Rows
 from support.programs import find_program
 from support.servers import find_binary
@@ -26,6 +26,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "held": cost.held,
     "growth": cost.growth,
     "scheduler": scheduler.scheduler,
+    "fleet": fleet.fleet,
     "kubernetes": kubernetes.hand_over,
 }
 

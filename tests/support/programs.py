@@ -28,7 +28,7 @@ CONDA_FORGE = {
     "python-3.13": ["python=3.13"],
     "python-3.14": ["python=3.14"],
 }
-DEBIAN = ["libfaketime", "libzookeeper-java", "nutcracker", "pgbouncer", "prometheus"]
+DEBIAN = ["libfaketime", "libzookeeper-java", "nutcracker", "pgbouncer", "prometheus", "spin"]
 PACKAGES = [*CONDA_FORGE, *DEBIAN]
 REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-", "valkey-"))]
 

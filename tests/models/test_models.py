@@ -1,0 +1,43 @@
+"""Spin explores every state of the models. It must find no error, unless a rule of the design is removed."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from support.programs import find_program
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+
+
+def verify(model: str, folder: Path, *options: str) -> str:
+    """Generate the verifier of a model, compile it, and return its report."""
+    source = Path(__file__).with_name(f"{model}.pml")
+    subprocess.run([find_program("spin"), *options, "-a", source], cwd=folder, check=True)
+    # REVERSE changes only the order of the search, which then finds the counterexamples sooner.
+    subprocess.run(["gcc", "-O1", "-w", "-DSAFETY", "-DREVERSE", "-o", "pan", "pan.c"], cwd=folder, check=True)
+    return subprocess.run([folder / "pan", "-m1000000"], cwd=folder, capture_output=True, text=True, check=True).stdout
+
+
+@pytest.mark.parametrize("model", ["lock", "quorum"])
+def test_properties_hold_in_every_state(model: str, tmp_path: Path) -> None:
+    report = verify(model, tmp_path)
+    assert "errors: 0" in report, report
+    assert not re.search("depth too small|Search not completed|out of memory", report), report
+
+
+@pytest.mark.parametrize(
+    ("model", "rule", "broken_property"),
+    [
+        ("lock", "COUNTING_FROM_THE_SEND", "one_holder"),
+        ("lock", "COMPARE_AND_DELETE", "one_holder"),
+        ("lock", "THE_FENCE", "writes_in_order"),
+        ("quorum", "ROUND_NUMBERS", "one_holder"),
+        ("quorum", "ABSTENTION", "one_holder"),
+        ("quorum", "CONFIRMATION", "tokens_rise"),
+    ],
+)
+def test_removing_a_rule_gives_a_counterexample(model: str, rule: str, broken_property: str, tmp_path: Path) -> None:
+    report = verify(model, tmp_path, f"-DWITHOUT_{rule}")
+    assert f"assertion violated {broken_property}" in report, report

@@ -1,0 +1,200 @@
+"""The promises of the documentation, checked while the simulation runs."""
+
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from aioelect import Term, events
+from simulation.health import Health
+from simulation.network import Process
+from simulation.world import World
+
+LONGEST_GAP = 2.2  # "about two ttls"
+TERMS_IN_A_ROW = 4
+
+
+class Holding(NamedTuple):
+    """Work that is running under a term."""
+
+    process: Process
+    term: Term
+
+    def is_valid(self) -> bool:
+        """Return what the term would say now, by the clock of its own process, even if that is frozen."""
+        with self.process.clocks():
+            return self.process.alive and self.term.is_valid
+
+
+class Safety:
+    """One holder at a time, rising tokens, and no lock lost without a reason."""
+
+    def __init__(self, world: World, health: Health) -> None:
+        self.holdings: list[Holding] = []
+        self._world = world
+        self._health = health
+        self._tokens: dict[tuple[str, int], int] = {}
+        self._late: list[Holding] = []
+
+    @contextmanager
+    def working(self, process: Process, term: Term) -> Iterator[None]:
+        """Check a term whose work, including its cleanup, runs during a `with` block."""
+        holding = Holding(process, term)
+        self._world.log(process.name, f"starts work on {_label(term)} with token {term.token}", term.name)
+        self._check_alone(holding)
+        self._check_token(term)
+        self.holdings.append(holding)
+        try:
+            yield
+        finally:
+            self.holdings.remove(holding)
+            self._world.log(process.name, f"ends work on {_label(term)}", term.name)
+
+    def note_freeze(self, process: Process) -> None:
+        """Allow the current work of a process to outlast its term, which is the "late write" of the guarantees."""
+        self._late += [holding for holding in self.holdings if holding.process is process]
+
+    def is_late(self, term: Term) -> bool:
+        return any(holding.term is term for holding in self._late)
+
+    def on_event(self, process: Process, event: events.Event) -> None:
+        if isinstance(event, events.Renewed):
+            self._check_alone(Holding(process, event.term))
+        elif isinstance(event, events.Lost) and not self._health.may_lose_locks(process.host):
+            self._world.fail(f"{process.name} lost a lock although no fault explains it: {event.error}", event.name)
+
+    def _check_alone(self, new: Holding) -> None:
+        if self._health.may_overlap() or not new.is_valid():
+            return
+        for old in self.holdings:
+            if old.term is new.term or not old.process.alive or _key(old.term) != _key(new.term):
+                continue
+            both = f"{old.process.name} and {new.process.name}"
+            if old.is_valid():
+                self._world.fail(f"{both} both have a valid term of {_label(new.term)}", new.term.name)
+            elif not self.is_late(old.term):
+                self._world.fail(f"{both} both work on {_label(new.term)}", new.term.name)
+
+    def _check_token(self, term: Term) -> None:
+        health, previous = self._health, self._tokens.get(_key(term), 0)
+        self._tokens[_key(term)] = term.token
+        # During an overlap, the older grant may be the second to arrive.
+        excused = health.may_overlap() or (health.data_lost and not health.server_clocks_agree)
+        if term.token <= previous and not excused:
+            self._world.fail(f"the token of {_label(term)} went from {previous} to {term.token}", term.name)
+
+
+class Liveness:
+    """While one instance is healthy, the work gets done, even if a fault elsewhere goes on and on.
+
+    Each new fault restarts the count, since it may hit the very instance that was about to take over.
+
+    Args:
+        periods: for each name that needs a holder, how long it is idle by design, as a job is between its runs.
+    """
+
+    def __init__(self, world: World, health: Health, ttl: float, periods: Mapping[str, float]) -> None:
+        self._world = world
+        self._health = health
+        self._ttl = ttl
+        self._periods = periods
+        self._served_at = dict.fromkeys(periods, 0.0)
+        self._excused_at = 0.0
+        self._samples: Counter[bool] = Counter()
+
+    @property
+    def availability(self) -> float:
+        """The share of the time in which a name was being worked on, on average."""
+        return self._samples[True] / self._samples.total()
+
+    def note_work(self, name: str) -> None:
+        self._served_at[name] = self._world.now
+
+    def sample(self, holdings: Sequence[Holding], hosts: Sequence[str]) -> None:
+        """Look at the work that is running now. Call this several times per ttl."""
+        now, health = self._world.now, self._health
+        if health.may_be_blocked() or not any(map(health.is_healthy, hosts)):
+            self._excused_at = now
+        served = {holding.term.name for holding in holdings if not holding.process.frozen and holding.is_valid()}
+        for name, period in self._periods.items():
+            self._samples[name in served] += 1
+            if name in served:
+                self.note_work(name)
+            gap = now - max(self._served_at[name], self._excused_at, health.last_onset)
+            if gap > LONGEST_GAP * self._ttl + period:
+                self._world.fail(f"nobody has worked on {name} for {gap:.1f} s, although an instance is healthy", name)
+
+
+class Fairness:
+    """On a store with a queue, a healthy process that waits is overtaken only a few times by each other process."""
+
+    def __init__(self, world: World, health: Health) -> None:
+        self._world = world
+        self._health = health
+        self._waits: dict[object, tuple[Process, str, Counter[Process]]] = {}
+
+    @contextmanager
+    def waiting(self, process: Process, name: str) -> Iterator[None]:
+        key = object()
+        self._waits[key] = process, name, Counter()
+        try:
+            yield
+        finally:
+            del self._waits[key]
+
+    def note_grant(self, winner: Process, name: str, permits: int) -> None:
+        for process, wanted, overtakers in self._waits.values():
+            if wanted != name or not process.alive:
+                continue
+            if process is winner or not self._health.is_healthy(process.host):
+                overtakers.clear()
+                continue
+            overtakers[winner] += 1
+            # The winner may be in the middle of one turn, and already be queued for the next.
+            if overtakers[winner] > 2 * TERMS_IN_A_ROW * permits:
+                text = f"{process.name} is starved: {winner.name} got {name} {overtakers[winner]} times while it waited"
+                self._world.fail(text, name)
+
+
+class Runs:
+    """A finished run is not repeated, and a catch-up job misses none, as long as the store keeps its records."""
+
+    def __init__(self, world: World, health: Health) -> None:
+        self._world = world
+        self._health = health
+        self._started: defaultdict[str, set[float]] = defaultdict(set)
+        self._finished: defaultdict[str, set[float]] = defaultdict(set)
+
+    def note_start(self, name: str, due: float) -> None:
+        self._started[name].add(due)
+        if due in self._finished[name] and not self._health.data_lost:
+            self._world.fail(f"the finished run of {name} that was due at {due:.0f} is repeated", name)
+
+    def on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.JobEnded) and event.final:
+            self._finished[event.name].add(event.due.timestamp())
+
+    def check_caught_up(self, name: str, interval: float) -> None:
+        # A run that has crashed too often is recorded as finished, even if it never got as far as its function.
+        for earlier, later in itertools.pairwise(sorted(self._started[name] | self._finished[name])):
+            if later - earlier > interval and not self._health.data_lost:
+                self._world.fail(f"{name} has lost the run that was due at {earlier + interval:.0f}", name)
+
+
+class Checker:
+    """All checks of one simulation."""
+
+    def __init__(self, world: World, health: Health, ttl: float, periods: Mapping[str, float]) -> None:
+        self.safety = Safety(world, health)
+        self.liveness = Liveness(world, health, ttl, periods)
+        self.fairness = Fairness(world, health)
+        self.runs = Runs(world, health)
+
+
+def _key(term: Term) -> tuple[str, int]:
+    return term.name, term.permit
+
+
+def _label(term: Term) -> str:
+    return f"{term.name}#{term.permit}" if term.permit else term.name

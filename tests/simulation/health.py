@@ -1,0 +1,79 @@
+"""Which faults were injected where and when, and so which promises apply at a given moment."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from simulation.world import World
+
+# After a fault, a request may still be waiting for its timeout (up to 10 s), and then for its backoff (up to 5 s).
+RECOVERY = 15.0
+
+
+class Severity(Enum):
+    """What a fault may do, according to the documentation."""
+
+    TOLERATED = auto()  # by itself, it must not cost a lock
+    DISABLING = auto()  # its target may lose its locks, but healthy instances take over
+    BLOCKING = auto()  # its target may also keep healthy instances waiting
+
+
+@dataclass
+class Incident:
+    """A fault at a host or a server."""
+
+    target: str
+    severity: Severity
+    began: float
+    ended: float = math.inf
+
+
+class Health:
+    """The history of faults."""
+
+    def __init__(self, world: World, servers: list[str], ttl: float) -> None:
+        self.last_onset = 0.0  # when the latest fault began
+        self.locks_forgotten_at = -math.inf  # when a single Redis last lost or expired its locks ahead of time
+        self.data_lost = False
+        self.server_clocks_agree = True
+        self._world = world
+        self._servers = servers
+        self._ttl = ttl
+        self._incidents: list[Incident] = []
+
+    @contextmanager
+    def incident(self, target: str, severity: Severity, description: str) -> Iterator[None]:
+        """Record a fault that lasts for a `with` block."""
+        incident = Incident(target, severity, self._world.now)
+        self._incidents.append(incident)
+        self.last_onset = incident.began
+        self._world.log("fault", f"{target} {description}")
+        yield
+        incident.ended = self._world.now
+        self._world.log("fault", f"{target} is back to normal")
+
+    def is_healthy(self, host: str) -> bool:
+        """Return whether a host and a majority of the servers have recovered from all faults."""
+        faulty_servers = [server for server in self._servers if self._recent(server)]
+        return not self._recent(host) and len(faulty_servers) <= len(self._servers) // 2
+
+    def may_be_blocked(self) -> bool:
+        """Return whether a faulty instance may keep the healthy ones from their work."""
+        return any(incident.severity is Severity.BLOCKING for incident in self._recent())
+
+    def may_lose_locks(self, host: str) -> bool:
+        """Return whether faults explain a lost lock. One server of a quorum counts, as a majority may be bare."""
+        severities = [incident.severity for incident in self._recent(host, *self._servers)]
+        return severities not in ([], [Severity.TOLERATED])
+
+    def may_overlap(self) -> bool:
+        """Return whether a holder may not have noticed yet that the server has forgotten its lock."""
+        return self._world.now < self.locks_forgotten_at + self._ttl
+
+    def _recent(self, *targets: str) -> list[Incident]:
+        # A ttl on top of the recovery lets orphaned locks expire, and a restarted server of a quorum vote again.
+        since = self._world.now - RECOVERY - self._ttl
+        self._incidents = [incident for incident in self._incidents if incident.ended > since]
+        return [incident for incident in self._incidents if not targets or incident.target in targets]

@@ -1,0 +1,115 @@
+"""One simulation from start to end: faults, recovery, shutdown, and a look at what is left."""
+
+import asyncio
+import gc
+import logging
+import random
+import re
+import string
+import traceback
+
+from aioelect import AioelectError
+from simulation.cluster import Cluster
+from simulation.determinism import make_deterministic
+from simulation.health import RECOVERY
+from simulation.network import Process
+from simulation.scenarios import SCENARIOS, Scenario
+from simulation.workloads import CATCH_UP_JOB, JOB_INTERVAL, WORKLOADS, WorkError
+from simulation.world import Loop, World
+
+_LOCK_KEY = re.compile(r"aioelect:\{.*\}(#\d+)?")
+_MOST_REQUESTS = 2000  # more than a burst of locks on every host needs
+_MOST_PERMANENT_KEYS = 8  # a record for each job and group, however often instances have restarted
+
+
+def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
+    """Run a simulation, and return its world. This process is of no further use afterwards."""
+    make_deterministic(seed)
+    scenario = SCENARIOS[scenario_name](random.Random(f"scenario {seed}"))
+    world = World(seed)
+    world.log("scenario", str(scenario))
+    logger = logging.getLogger("aioelect")
+    logger.addHandler(_TimelineHandler(world))
+    logger.setLevel(logging.INFO)
+
+    workloads = [WORKLOADS[name] for name in scenario.workloads]
+    cluster = Cluster(
+        world, workloads, servers=scenario.servers, ttl=scenario.ttl, latency=scenario.latency, trace=trace
+    )
+    for clock, (offset, rate) in zip(cluster.clocks.values(), scenario.server_clocks, strict=False):
+        clock.offset, clock.rate = offset, rate
+        cluster.health.server_clocks_agree = False
+    director = Process(cluster.network, "director", "director").create_task(_direct(cluster, scenario))
+    try:
+        world.run_until(director.done)
+        if not world.violation:
+            director.result()
+            gc.collect()  # asyncio reports an exception that nobody has retrieved when it frees the task
+    except Exception:  # noqa: BLE001 - reported with the seed and the timeline
+        world.fail(traceback.format_exc())
+    return world
+
+
+async def _direct(cluster: Cluster, scenario: Scenario) -> None:
+    world, checker = cluster.world, cluster.checker
+    await cluster.commission()
+    for host in string.ascii_lowercase[: scenario.hosts]:
+        cluster.start(host)
+    async with asyncio.TaskGroup() as group:
+        monitor = group.create_task(_monitor(cluster))
+        await scenario.disturb(cluster)
+        await asyncio.sleep(RECOVERY + 4.5 * cluster.ttl)  # long enough for any work that is stuck to be noticed
+        monitor.cancel()
+    if scenario.availability and checker.liveness.availability < scenario.availability:
+        world.fail(f"the work was running only {checker.liveness.availability:.0%} of the time")
+    checker.runs.check_caught_up(CATCH_UP_JOB, JOB_INTERVAL * cluster.ttl)
+
+    await asyncio.gather(*(cluster.shut_down(host, drain=True) for host in cluster.instances))
+    await asyncio.sleep(2.5)  # a reservation for a waiter that has just left lasts up to 2 s
+    _check_processes_are_clean(cluster)
+    await _check_servers_are_clean(cluster)
+
+
+async def _monitor(cluster: Cluster) -> None:
+    while True:
+        before = {server: server.requests for server in cluster.servers.values()}
+        await asyncio.sleep(cluster.ttl / 10)
+        if (requests := max(server.requests - count for server, count in before.items())) > _MOST_REQUESTS:
+            cluster.world.fail(f"an instance is busy-waiting: a server got {requests} requests in a tenth of a ttl")
+        cluster.checker.liveness.sample(cluster.checker.safety.holdings, list(cluster.instances))
+
+
+def _check_processes_are_clean(cluster: Cluster) -> None:
+    for instance in cluster.instances.values():
+        process = instance.process
+        if tasks := asyncio.all_tasks(process):
+            cluster.world.fail(f"{process.name} has left tasks behind: {tasks}")
+        if process.connections:
+            cluster.world.fail(f"{process.name} has left {len(process.connections)} connections open")
+
+
+async def _check_servers_are_clean(cluster: Cluster) -> None:
+    for server in cluster.servers.values():
+        if locks := [key for key in server.keyspace.keys() if _LOCK_KEY.fullmatch(key.decode())]:  # noqa: SIM118
+            cluster.world.fail(f"{server.name} still has the locks {locks} after all instances have shut down")
+    await asyncio.sleep(3600)
+    for server in cluster.servers.values():
+        if len(keys := server.keyspace.keys()) > _MOST_PERMANENT_KEYS:
+            cluster.world.fail(f"{server.name} still has {keys} an hour after all instances have shut down")
+
+
+class _TimelineHandler(logging.Handler):
+    """Puts the log of aioelect into the timeline. An exception that it didn't expect is a failure."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    def emit(self, record: logging.LogRecord) -> None:
+        loop, message = asyncio.get_running_loop(), record.getMessage()
+        assert isinstance(loop, Loop)
+        subject, separator, _ = message.partition(": ")
+        self._world.log(loop.name, f"logs: {message}", subject if separator and " " not in subject else None)
+        error = record.exc_info[1] if record.exc_info else None
+        if error and not isinstance(error, WorkError | AioelectError):
+            self._world.fail(f"{loop.name} has logged {''.join(traceback.format_exception(error))}")

@@ -1,0 +1,97 @@
+"""What a seed stands for: a deployment, its workloads, and the faults that it suffers."""
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from simulation import faults
+from simulation.cluster import Cluster
+from simulation.workloads import IDLE_PERIOD, NEED_RECORDS, WORKLOADS
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The plan of a simulation.
+
+    Attributes:
+        disturb: injects the faults. When it returns, all of them are over.
+        server_clocks: the offset and the rate of the first servers' clocks. Any others are correct.
+        availability: the least share of the time in which the work must be running.
+    """
+
+    workloads: Sequence[str]
+    disturb: Callable[[Cluster], Coroutine[object, None, None]]
+    hosts: int = 3
+    servers: int = 1
+    ttl: float = 15.0
+    latency: float = 0.001
+    server_clocks: Sequence[tuple[float, float]] = ()
+    availability: float = 0.0
+
+    def __str__(self) -> str:
+        clocks = "".join(f", a server clock at {offset:+g} s and x{rate:.2f}" for offset, rate in self.server_clocks)
+        deployment = f"{self.hosts} hosts, {self.servers} servers, ttl {self.ttl:g} s, latency {self.latency:g} s"
+        return f"{', '.join(self.workloads)}; {deployment}{clocks}"
+
+
+def swarm(source: random.Random) -> Scenario:
+    """Draw a few workloads and a few kinds of faults.
+
+    Small subsets reach states that a mix of everything would hide (Groce et al., "Swarm Testing", 2012).
+    """
+    # A quorum takes far more CPU time, so it gets fewer seeds and only one workload.
+    servers = source.choices([1, 3, 5], weights=[15, 4, 1])[0]
+    workloads = [name for name in WORKLOADS if servers == 1 or name not in NEED_RECORDS]
+    kinds = source.sample(faults.HOST_FAULTS + faults.SERVER_FAULTS, source.randint(1, 5))
+    wrong_clocks = source.choice([0, max(1, servers // 2)])
+    return Scenario(
+        workloads=source.sample(workloads, source.randint(1, 2) if servers == 1 else 1),
+        disturb=partial(_random_faults, kinds, source.choice([0.3, 1, 3])),
+        hosts=source.randint(2, 4),
+        servers=servers,
+        ttl=source.choice([6, 15]) if servers == 1 else 6,
+        latency=source.choice([0.0002, 0.002, 0.02]),
+        server_clocks=[(source.choice([-600, 0, 600]), source.uniform(0.98, 1.12)) for _ in range(wrong_clocks)],
+    )
+
+
+async def _random_faults(kinds: Sequence[faults.Fault], mean_gap: float, cluster: Cluster) -> None:
+    """Start a fault every `mean_gap` ttls or so. Faults overlap in time, but each target has one at most."""
+    running: dict[str, asyncio.Task[None]] = {}
+    async with asyncio.TaskGroup() as group:
+        for _ in range(round(3 + 3 / mean_gap)):
+            await asyncio.sleep(cluster.random.uniform(0, 2 * mean_gap) * cluster.ttl)
+            fault = cluster.random.choice(kinds)
+            target = cluster.random.choice(
+                list(cluster.servers if fault in faults.SERVER_FAULTS else cluster.instances)
+            )
+            if target not in running or running[target].done():
+                running[target] = group.create_task(fault(cluster, target))
+
+
+def bad_deploy(source: random.Random) -> Scenario:
+    """Two instances are healthy. A third is killed 2 s after each start, for two minutes."""
+
+    async def disturb(cluster: Cluster) -> None:
+        await asyncio.sleep(source.uniform(1, 3) * cluster.ttl)
+        await faults.crash_loop(cluster, "c", lifetime=2, seconds=120)
+
+    return Scenario(["partitions"], disturb, availability=0.9)
+
+
+def fast_clock(source: random.Random) -> Scenario:
+    """One server of a quorum is ten minutes ahead, and each new instance takes a lock that was idle for long."""
+
+    async def disturb(cluster: Cluster) -> None:
+        for _ in range(10):
+            await asyncio.sleep(IDLE_PERIOD)
+            for host in cluster.instances:
+                cluster.kill(host)
+                cluster.start(host)
+
+    return Scenario(["idle lock"], disturb, servers=3, server_clocks=[(600, 1)])
+
+
+SCENARIOS = {"swarm": swarm, "bad-deploy": bad_deploy, "fast-clock": fast_clock}

@@ -1,0 +1,177 @@
+"""The simulated application. It uses aioelect through public names, and reports its work to the checker."""
+
+import asyncio
+import math
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+from aioelect import (
+    Elector,
+    FencedLock,
+    LeaseLost,
+    NotAcquired,
+    Partitions,
+    Run,
+    Scheduler,
+    Semaphore,
+    StoreUnavailable,
+    Term,
+)
+from aioelect.stores import RedisStore
+from simulation.instance import Instance, Workload
+
+PERMITS = 3
+PARTITIONS = 12
+JOB_INTERVAL = 1.0  # in ttls
+CATCH_UP_JOB = "job:shop:invoice"
+CLEANUP = 0.03  # in ttls; within the grace period, and over before the lock can expire
+IDLE_PERIOD = 90.0  # in seconds; longer than Redis keeps the token counter of a name
+
+
+class WorkError(Exception):
+    """A bug in the application."""
+
+
+async def work(instance: Instance, term: Term, ttls: float, *, drains: bool = False) -> None:
+    """Work for a while, and clean up if cancelled. Work that `drains` returns early when its term is stopping."""
+    instance.checker.liveness.note_work(term.name)
+    with instance.checker.safety.working(instance.process, term):
+        try:
+            if drains:
+                async for _ in term.every(instance.ttl):
+                    if (ttls := ttls - 1) < 0:
+                        break
+            else:
+                await asyncio.sleep(ttls * instance.ttl)
+        except asyncio.CancelledError:
+            await _clean_up(instance, term)
+            raise
+
+
+async def _clean_up(instance: Instance, term: Term) -> None:
+    began = instance.process.world.now
+    try:
+        await asyncio.sleep(CLEANUP * instance.ttl)
+    except asyncio.CancelledError:
+        # A loss and the application may each have cancelled once, or a pause may have used up the grace period.
+        two_causes = (
+            asyncio.current_task() in instance.cancelled and instance.last_loss > began - CLEANUP * instance.ttl
+        )
+        if not (two_causes or instance.checker.safety.is_late(term)):
+            instance.process.world.fail(f"the cleanup of {instance.process.name} was interrupted", term.name)
+        raise
+
+
+def _hold_time(instance: Instance) -> float:
+    """Most terms are short, and some need renewals."""
+    return instance.random.choices([0.0, 0.05, 0.2, 1.2], weights=[2, 4, 3, 1])[0]
+
+
+async def _contend(instance: Instance, name: str, permits: int) -> None:
+    store, options, fairness = instance.store, instance.options, instance.checker.fairness
+    wait = instance.random.choice([None, None, None, 0, instance.ttl / 2])
+    if permits == 1:
+        lock: FencedLock | Semaphore = FencedLock(store, name, wait=wait, **options)
+    else:
+        lock = Semaphore(store, name, permits=permits, wait=wait, **options)
+    expected = (LeaseLost,) if wait is None else (LeaseLost, NotAcquired, StoreUnavailable)
+    with suppress(*expected):
+        async with AsyncExitStack() as stack:
+            with fairness.waiting(instance.process, name):
+                term = await stack.enter_async_context(lock)
+            if isinstance(store, RedisStore):  # a quorum has no queue
+                fairness.note_grant(instance.process, name, permits)
+            await work(instance, term, _hold_time(instance))
+    await instance.sleep(0, 0.2)
+
+
+async def lock(instance: Instance) -> None:
+    await _contend(instance, "stock", 1)
+
+
+async def semaphore(instance: Instance) -> None:
+    await _contend(instance, "api", PERMITS)
+
+
+async def nested_locks(instance: Instance) -> None:
+    """Hold two locks, which a fault takes away at the same moment."""
+    with suppress(LeaseLost):
+        async with (
+            FencedLock(instance.store, f"outer:{instance.process.host}", **instance.options),
+            FencedLock(instance.store, f"inner:{instance.process.host}", **instance.options) as term,
+        ):
+            await work(instance, term, 3)
+
+
+async def idle_lock(instance: Instance) -> None:
+    """Now and then, take a lock that nobody has used for so long that only the clocks keep its tokens rising."""
+    await asyncio.sleep(IDLE_PERIOD - instance.process.world.now % IDLE_PERIOD)
+    if instance.random.random() < 0.4:
+        with suppress(LeaseLost):
+            async with FencedLock(instance.store, "report", **instance.options) as term:
+                await work(instance, term, 0)
+
+
+async def burst(instance: Instance) -> None:
+    """Take more locks at once than aioelect lets through to the store."""
+
+    async def take(number: int) -> None:
+        with suppress(LeaseLost):
+            async with FencedLock(instance.store, f"order:{instance.process.name}:{number}", **instance.options):
+                pass
+
+    async with asyncio.TaskGroup() as group:
+        for number in range(150):
+            group.create_task(take(number))
+
+
+async def _serve(instance: Instance, term: Term, ttls: float) -> None:
+    if instance.broken:
+        raise WorkError
+    await work(instance, term, ttls, drains=instance.random.random() < 0.7)
+
+
+async def election(instance: Instance) -> None:
+    async def lead(term: Term) -> None:
+        await _serve(instance, term, instance.random.uniform(1, 8))
+        term.resign()
+
+    elector = Elector(instance.store, "leader", shutdown_timeout=instance.ttl / 4, **instance.options)
+    async with elector.running(lead):
+        await instance.stopping.wait()
+
+
+async def partitions(instance: Instance) -> None:
+    group = Partitions(
+        instance.store, "orders", count=PARTITIONS, shutdown_timeout=instance.ttl / 4, **instance.options
+    )
+    async with group.running(lambda partition: _serve(instance, partition.term, math.inf)):
+        await instance.stopping.wait()
+
+
+async def jobs(instance: Instance) -> None:
+    async def job(ttls: float, failure_rate: float, run: Run) -> None:
+        instance.checker.runs.note_start(run.term.name, run.due.timestamp())
+        await work(instance, run.term, ttls)
+        if instance.random.random() < failure_rate:
+            raise WorkError
+
+    scheduler = Scheduler(instance.store, "shop", shutdown_timeout=instance.ttl / 4, **instance.options)
+    interval = JOB_INTERVAL * instance.ttl
+    scheduler.job(interval, name="invoice", missed="catch_up")(partial(job, 0.2, 0))
+    scheduler.job(interval, name="mail", retries=2, retry_pause=instance.ttl / 10)(partial(job, 0.02, 0.3))
+    scheduler.job(interval, name="backup")(partial(job, 1.3, 0))
+    async with scheduler.running():
+        await instance.stopping.wait()
+
+
+WORKLOADS = {
+    "lock": Workload(lock, {"stock": 0}, tasks=2),
+    "semaphore": Workload(semaphore, {"api": 0}, tasks=2),
+    "nested locks": Workload(nested_locks),
+    "idle lock": Workload(idle_lock),
+    "election": Workload(election, {"leader": 0}, drains=True),
+    "partitions": Workload(partitions, {f"orders:{number}": 0 for number in range(PARTITIONS)}, drains=True),
+    "jobs": Workload(jobs, {f"job:shop:{job}": JOB_INTERVAL for job in ("invoice", "mail", "backup")}, drains=True),
+}
+NEED_RECORDS = {"partitions", "jobs"}  # a quorum keeps none
