@@ -167,7 +167,7 @@ class BaseLock:
             same_object = hold in self._blocks or hold is self._acquired.get(hold.thread)
             if same_object or (hold.key == self._key and wait is None):
                 message = f"this thread already holds {self._name!r}, which is not reentrant"
-                raise UsageError(message, name=self._name, reason="reentry")
+                raise UsageError(message, name=self._name)
         hold = _Hold(self._key)
         _holds.set((*held, hold))
         return hold
@@ -178,7 +178,7 @@ class BaseLock:
         if len(holds) == 1:
             return holds[0]
         if not holds:
-            raise UsageError(f"{self._name!r} has no open block to exit", name=self._name, reason="exit")
+            raise UsageError(f"{self._name!r} has no open block to exit", name=self._name)
         self._had_ambiguous_exit = True
         error = self._ambiguous_exit_error()
         logger.error("%s", error)  # if the garbage collector is closing a generator, nobody catches the error
@@ -190,7 +190,7 @@ class BaseLock:
             "open, so its permit can't be identified and stays taken: create a separate Semaphore object inside each "
             "generator or streaming response"
         )
-        return UsageError(message, name=self._name, reason="exit")
+        return UsageError(message, name=self._name, reason="ambiguous exit")
 
 
 class FencedLock(BaseLock):

@@ -201,6 +201,11 @@ def test_elector_returns_equal_objects_for_one_term() -> None:
         assert isinstance(term, Term) and term == elector.term
 
 
+def test_second_start_raises() -> None:
+    with Elector(MemoryStore(), "jobs") as elector, pytest.raises(UsageError, match="already running"):
+        elector.start()
+
+
 def test_elector_hands_over() -> None:
     store = MemoryStore()
     first, second = Elector(store, "jobs", ttl=600), Elector(store, "jobs", ttl=600)
