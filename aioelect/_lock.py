@@ -114,7 +114,7 @@ class FencedLock(BaseLock):
     Martin Kleppmann, "How to do distributed locking" (2016). Durations are seconds or timedelta.
 
     Args:
-        store: a `redis.asyncio` client (one server, Sentinel or Cluster), or a store from `aioelect.stores`.
+        store: a URL, a `redis.asyncio` client (one server, Sentinel or Cluster), or a store from `aioelect.stores`.
         name: what you lock: 1 to 200 bytes, without braces or control characters. In a decorator it may be a function
             of the call's arguments.
         ttl: how long the lock outlives a crash, 0.1 s to 24 h.
@@ -122,7 +122,7 @@ class FencedLock(BaseLock):
             a request is never cut short, so a call can take longer while the store is overloaded or silent.
         min_hold: keep the name taken for at least this long, even if you release it sooner; at most `ttl`.
         identity: the name of this instance, as others see it. Default: host name and process id.
-        prefix: what the Redis keys begin with. Default: "aioelect". A store object takes its own prefix.
+        prefix: the prefix of the keys, for a URL or a Redis client. Default: "aioelect". A store object has its own.
         tokens: an async function that takes the name and returns a token higher than all before, such as
             `aioelect.fencing.PostgresSequence`. Default: the store makes the tokens.
         listeners: functions that get each of the `aioelect.events`. They are called in addition to the metrics.

@@ -197,7 +197,7 @@ class FencedLock(BaseLock):
     """`aioelect.FencedLock` for threads. Many threads may share one object.
 
     Args:
-        store: a Redis URL, a `redis.Redis` (one server or Sentinel), or anything that `aioelect.FencedLock` takes.
+        store: a URL, a `redis.Redis` (one server or Sentinel), or anything that `aioelect.FencedLock` takes.
         name, ttl, wait, min_hold, identity, prefix, tokens, listeners: as for `aioelect.FencedLock`. `tokens` and
             `listeners` run in the background thread.
 

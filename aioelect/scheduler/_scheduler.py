@@ -60,7 +60,7 @@ class Scheduler(Service):
     seconds or timedelta.
 
     Args:
-        store: a Redis client, or a store that keeps records.
+        store: a URL, a Redis client, or a store that keeps records.
         name: instances with the same name share their jobs.
         ttl: after a crash, another instance repeats the run within this time. A job may take much longer.
         shutdown_timeout: how long running jobs may take to finish when the scheduler stops. Default: 8 s, or the ttl

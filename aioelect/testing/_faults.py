@@ -40,7 +40,7 @@ class Faults:
     two processes do, and you can cut off either one.
 
     Args:
-        store: a `MemoryStore`, a `redis.asyncio` client, or another store that keeps records.
+        store: a `MemoryStore`, a URL, a `redis.asyncio` client, or another store that keeps records.
         prefix: as for `FencedLock`.
 
     Raises:
