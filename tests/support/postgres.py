@@ -23,9 +23,11 @@ from support.servers import ServerFailed, free_port
 class Postgres:
     """One server process, on a free TCP port of 127.0.0.1; methods block for some milliseconds."""
 
-    def __init__(self, *, environment: Mapping[str, str] | None = None, **settings: object) -> None:
+    def __init__(
+        self, *, version: str | None = None, environment: Mapping[str, str] | None = None, **settings: object
+    ) -> None:
         self._variables = in_environment(environment)
-        self._programs = find_program("postgres").parent
+        self._programs = find_program("postgres", version).parent
         self.folder = Path(tempfile.mkdtemp(prefix="aioelect-pg-"))
         self.port = free_port()
         self._settings = settings

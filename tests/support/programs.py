@@ -19,6 +19,7 @@ CONDA_FORGE = {
     "valkey-9.1": ["valkey-server=9.1"],
     "kvrocks-2.14": ["kvrocks=2.14"],
     "postgresql-18": ["postgresql=18"],
+    "postgresql-14": ["postgresql=14"],
     "etcd-3.4": ["etcd=3.4"],
     "kubernetes-1.34": ["kubernetes-server=1.34", "kubernetes-client=1.34"],
     "consul-1.7": ["consul=1.7"],

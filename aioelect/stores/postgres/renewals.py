@@ -38,6 +38,9 @@ class Renewals:
 
     async def _renew(self, batch: list[tuple[str, bytes, float]], timeout: float) -> set[bytes]:
         async def send(connection: asyncpg.Connection) -> set[bytes]:
+            # On a slow server, the locks that the previous reply has confirmed are already due again. If they missed
+            # this batch, they would need two round trips every time.
+            await asyncio.sleep(self.pool.latency / 50)
             if self._batch is batch:
                 self._next = None  # later renewals must not count as confirmed by this request
             return await self._send(batch, timeout, connection)

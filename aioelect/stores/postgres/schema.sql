@@ -135,10 +135,11 @@ END $$;
 
 -- Takes a lock, or any permit of a semaphore. Returns the token in `granted`, or else the holder that expires first.
 -- A row that has expired goes to whoever asks first, since the waiters at the front may be dead or slow.
+-- The settings save planning on every call, and keep the plans valid when a burst fills a table that was nearly empty.
 CREATE OR REPLACE FUNCTION {schema}.acquire_any(
     _name text, _permits int, _owner bytea, _ttl float8, _identity text, _metadata text, _waiter text, _queue boolean,
     _seen bigint, _timeout float8, OUT granted bigint, OUT permit int, OUT holder text, OUT remaining float8
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$
 DECLARE
     _names text[] := {schema}.row_names(_name, _permits);
     _now float8 := date_part('epoch', clock_timestamp());
@@ -192,7 +193,8 @@ END $$;
 
 -- Renews a JSON array of [name, owner in hex, ttl], and returns the owners that were renewed. It skips rows that
 -- another transaction has locked, so that one such row doesn't hold up the others.
-CREATE OR REPLACE FUNCTION {schema}.renew_many(_claims jsonb, _timeout float8) RETURNS SETOF bytea LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION {schema}.renew_many(_claims jsonb, _timeout float8)
+RETURNS SETOF bytea LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
     _claim jsonb;
 BEGIN
@@ -219,7 +221,7 @@ END $$;
 -- Frees what the owner holds or the waiter has reserved, leaves the queue, and reserves free rows for the next waiters.
 CREATE OR REPLACE FUNCTION {schema}.release_any(
     _name text, _permits int, _owner bytea, _waiter text, _again boolean, _keep float8, _timeout float8
-) RETURNS boolean LANGUAGE plpgsql AS $$
+) RETURNS boolean LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$
 DECLARE
     _names text[] := {schema}.row_names(_name, _permits);
     _first {schema}.locks;

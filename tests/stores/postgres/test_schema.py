@@ -3,13 +3,14 @@
 import asyncio
 import re
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from aioelect import FencedLock, Lease, StoreRejected
+from aioelect import FencedLock, Lease, Semaphore, StoreRejected
 from aioelect.stores import AdvisoryStore, PostgresStore
-from support.postgres import execute
+from support.postgres import Postgres, execute
 from support.wait import eventually
 
 TIMEOUT = 20
@@ -39,6 +40,17 @@ def old_acquire(url: str) -> int | None:
 
 def old_release(url: str) -> None:
     assert execute(url, "SELECT aioelect.release('a', 'old', 'old', false, 0, 9)") == [(True,)]
+
+
+async def test_both_stores_work_on_the_minimum_version(make_postgres: Callable[..., Postgres]) -> None:
+    async def take_turn(store: PostgresStore | AdvisoryStore) -> None:
+        async with Semaphore(store, "s", permits=2, wait=TIMEOUT) as term:
+            await term.renew()
+
+    url = make_postgres(version="postgresql-14").url
+    execute(url, OLD_DDL)
+    await use(PostgresStore(url))
+    await asyncio.gather(*(take_turn(store_class(url)) for store_class in [PostgresStore, AdvisoryStore] * 4))
 
 
 async def test_owner_of_the_database_creates_the_schema(postgres: str, role: str) -> None:

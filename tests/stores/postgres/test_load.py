@@ -1,0 +1,141 @@
+"""Both stores keep working when the server is busy or slow, and their cost doesn't grow with the fleet."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+
+import pytest
+
+from aioelect import Elector, FencedLock, Lease, Semaphore
+from aioelect.stores import AdvisoryStore, Claim, PostgresStore, Store
+from support.pgbouncer import via
+from support.postgres import Postgres, execute, hanging, sessions
+from support.proxy import Proxy
+
+TIMEOUT = 30
+LONG = 300
+
+both_stores = pytest.mark.parametrize("store_class", [PostgresStore, AdvisoryStore])
+
+
+@pytest.fixture
+async def proxy(shared_postgres: Postgres) -> AsyncIterator[Proxy]:
+    async with Proxy(shared_postgres, raw=True) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def url(postgres: str, proxy: Proxy) -> str:
+    """The URL of a database that has the schema, through the proxy."""
+    execute(postgres, PostgresStore(postgres).ddl)
+    return via(postgres, proxy.port)
+
+
+def requests(proxy: Proxy, containing: bytes = b"") -> int:
+    """Count the executions of prepared statements, each of which begins with a Bind message."""
+    return sum(command.args[0].startswith(b"B") and containing in command.args[0] for command in proxy.commands)
+
+
+async def hold(lock: FencedLock | Semaphore, seconds: float = 0, times: int = 1) -> None:
+    for _ in range(times):
+        async with lock:
+            await asyncio.sleep(seconds)
+
+
+@pytest.mark.parametrize(("store_class", "burst"), [(PostgresStore, 2000), (AdvisoryStore, 200)])
+async def test_burst_does_not_cost_a_held_lock(postgres: str, store_class: Callable[[str], Store], burst: int) -> None:
+    store = store_class(postgres)
+    async with FencedLock(store, "held", ttl=5) as term:
+        await asyncio.gather(*(hold(FencedLock(store, str(n), wait=60)) for n in range(burst)))
+        await term.renew()
+
+
+async def test_thousand_locks_are_taken_and_released_at_once(postgres: str) -> None:
+    store = PostgresStore(postgres)
+    terms = await asyncio.gather(*(Lease(store, str(n), ttl=LONG).try_acquire() for n in range(1000)))
+    assert await asyncio.gather(*(term.release() for term in terms if term)) == [True] * 1000
+    await store.aclose()
+    assert not execute(postgres, "SELECT name FROM aioelect.locks")
+
+
+async def test_simultaneous_renewals_share_a_request(url: str, proxy: Proxy) -> None:
+    store = PostgresStore(url)
+    claims = [Claim(f"lock-{n}", f"{n:032x}", LONG, "pod", "0" * 16) for n in range(50)]
+    for claim in claims:
+        await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    proxy.commands.clear()
+    assert all(await asyncio.gather(*(store.renew(claim, timeout=TIMEOUT) for claim in claims)))
+    assert requests(proxy, b"lock-") == 1
+
+
+async def test_semaphore_needs_few_requests_per_term(url: str, proxy: Proxy) -> None:
+    in_use: set[int] = set()
+
+    async def work(store: Store) -> None:
+        for _ in range(5):
+            async with Semaphore(store, "api", permits=20, ttl=LONG) as term:
+                assert term.permit not in in_use
+                in_use.add(term.permit)
+                await asyncio.sleep(0.05)
+                in_use.remove(term.permit)
+
+    async with asyncio.timeout(TIMEOUT):
+        await asyncio.gather(*map(work, [PostgresStore(url) for _ in range(3)] * 20))
+    assert requests(proxy) / 300 < 10
+
+
+@pytest.mark.parametrize("instances", [3, 15])
+async def test_requests_per_term_do_not_depend_on_the_number_of_instances(
+    url: str, proxy: Proxy, instances: int
+) -> None:
+    locks = [FencedLock(PostgresStore(url), "hot", ttl=LONG) for _ in range(instances)]
+    async with asyncio.timeout(TIMEOUT):
+        await asyncio.gather(*(hold(lock, 0.01, times=150 // instances) for lock in locks))
+    assert requests(proxy, b"hot") / 150 < 7
+
+
+@both_stores
+async def test_leader_stays_when_the_server_turns_slow(
+    url: str, proxy: Proxy, store_class: Callable[[str], Store]
+) -> None:
+    store = store_class(url)
+    async with Elector(store, "leader", ttl=5) as elector:
+        await elector.wait_elected()
+        before = await store.holder("leader", timeout=TIMEOUT)
+        proxy.reply(times=None).delay(1)  # a fifth of the ttl, like 3 s at the default
+        await hold(FencedLock(store, "free", wait=TIMEOUT))
+        for _ in range(50):
+            assert elector.is_leader
+            await asyncio.sleep(0.1)
+        proxy.clear()
+        holder = await store.holder("leader", timeout=TIMEOUT)
+        assert holder and before and holder.token == before.token
+    assert proxy.accepted <= 12
+
+
+async def test_many_locks_are_kept_when_the_server_turns_slow(url: str, proxy: Proxy) -> None:
+    store = PostgresStore(url)
+    terms = [await FencedLock(store, str(n), ttl=5).acquire() for n in range(30)]
+    await terms[0].renew()
+    proxy.reply(times=None).delay(1)
+    await asyncio.sleep(8)
+    assert all(term.is_valid for term in terms)
+    proxy.clear()
+    await asyncio.gather(*(term.release() for term in terms))
+
+
+@both_stores
+async def test_connecting_may_take_longer_than_a_request(
+    url: str, proxy: Proxy, store_class: Callable[[str], Store]
+) -> None:
+    proxy.reply(times=None).delay(0.8)  # connecting takes three round trips, and the first timeout is 2.1 s
+    await hold(FencedLock(store_class(url), "a", wait=TIMEOUT))
+
+
+async def test_dead_connections_are_replaced_before_the_deadline(postgres: str) -> None:
+    store = PostgresStore(postgres)
+    terms = [await FencedLock(store, str(n), ttl=4).acquire() for n in range(20)]
+    await terms[0].renew()
+    with hanging(*sessions(postgres)):
+        await asyncio.sleep(4)
+        assert all(term.is_valid for term in terms)
+    await asyncio.gather(*(term.release() for term in terms))
