@@ -96,7 +96,9 @@ async def test_lock_passes_between_versions_in_order_with_rising_tokens(postgres
     execute(postgres, OLD_DDL)
     first = old_acquire(postgres)
     waiting = asyncio.create_task(FencedLock(PostgresStore(postgres), "a", ttl=LONG).acquire())
-    await eventually(lambda: execute(postgres, "SELECT name FROM aioelect.locks WHERE cardinality(waiters) = 1"), TIMEOUT)
+    await eventually(
+        lambda: execute(postgres, "SELECT name FROM aioelect.locks WHERE cardinality(waiters) = 1"), TIMEOUT
+    )
     old_release(postgres)
     term = await asyncio.wait_for(waiting, TIMEOUT)
 
