@@ -72,6 +72,8 @@ class Renewal:
         """Stop for good. No callback is called after this."""
         self._stopped = True
         self._start_over()
+        # The callbacks form a reference cycle, which would delay closing the connections of a store that was dropped.
+        self._on_renewed, self._on_lost = lambda: None, lambda _: None
 
     def _start_over(self) -> None:
         self._timer.cancel()

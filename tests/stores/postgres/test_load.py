@@ -10,6 +10,7 @@ from aioelect.stores import AdvisoryStore, Claim, PostgresStore, Store
 from support.pgbouncer import via
 from support.postgres import Postgres, execute, hanging, sessions
 from support.proxy import Proxy
+from support.wait import eventually
 
 TIMEOUT = 30
 LONG = 300
@@ -53,8 +54,8 @@ async def test_thousand_locks_are_taken_and_released_at_once(postgres: str) -> N
     store = PostgresStore(postgres)
     terms = await asyncio.gather(*(Lease(store, str(n), ttl=LONG).try_acquire() for n in range(1000)))
     assert await asyncio.gather(*(term.release() for term in terms if term)) == [True] * 1000
-    await store.aclose()
-    assert not execute(postgres, "SELECT name FROM aioelect.locks")
+    # A caller waits for its release only briefly, and the rest finish in the background.
+    await eventually(lambda: not execute(postgres, "SELECT name FROM aioelect.locks"), TIMEOUT)
 
 
 async def test_simultaneous_renewals_share_a_request(url: str, proxy: Proxy) -> None:
