@@ -85,13 +85,15 @@ def open_store(store: object, prefix: str | None = None) -> Store:
     if isinstance(store, (redis.Redis, redis.RedisCluster)):
         message = "store is a blocking Redis client: pass one from redis.asyncio, or use aioelect.blocking"
         raise ConfigurationError(message, reason="store")
-    if not isinstance(store, Store):  # its value is not shown, since it may contain a password
+    # On Python 3.11, `isinstance()` with a protocol is slow enough to stall a burst of locks. `issubclass()` is cached.
+    if not (issubclass(type(store), Store) or isinstance(store, Store)):
+        # The value is not shown, since it may contain a password.
         message = f"store is a {type(store).__name__}: pass a URL as a str, a redis.asyncio client or a store"
         raise ConfigurationError(message, reason="store")
     if prefix is not None:
         message = f"prefix={prefix!r} applies only to a URL or a Redis client: pass it to the store instead"
         raise ConfigurationError(message, reason="prefix")
-    return store
+    return cast(Store, store)
 
 
 async def aclose(store: StoreLike) -> None:
