@@ -1,4 +1,4 @@
-"""From the errors of etcd and aiohttp to ours."""
+"""Translates the errors of etcd and aiohttp into store errors."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -28,10 +28,10 @@ def from_reply(code: object, text: str) -> StoreError:
     """Return the error for a gRPC status."""
     for part, (kind, reason, advice) in _KNOWN.items():
         if part in text:
-            return kind(f"etcd refused ({text}): {advice}", reason=reason)
+            return kind(f"etcd rejected the request ({text}): {advice}", reason=reason)
     if code in _TEMPORARY_CODES:
         return StoreUnavailable(f"etcd is unavailable ({text})", reason="timeout" if "timed out" in text else "other")
-    return StoreRejected(f"etcd refused ({text})")
+    return StoreRejected(f"etcd rejected the request ({text})")
 
 
 @contextmanager

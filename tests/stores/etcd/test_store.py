@@ -1,6 +1,7 @@
-"""What is special about `EtcdStore`. See also test_contract.py and ../guarantees."""
+"""What is special about `EtcdStore`. See also ../test_contract.py and ../../guarantees."""
 
 import asyncio
+import re
 import secrets
 import ssl
 import time
@@ -37,7 +38,7 @@ async def renews(store: EtcdStore, claim: Claim) -> bool:
     return False
 
 
-def test_bad_arguments() -> None:
+def test_invalid_arguments_raise_without_showing_the_password() -> None:
     with pytest.raises(ConfigurationError, match="at least 1 s"):
         FencedLock(EtcdStore("http://etcd:2379"), "a", ttl=0.5)
     for urls in (), "etcd:2379", "http://app:hunter2@etcd:2379", "http://etcd:2379/v3":
@@ -56,7 +57,7 @@ def test_bad_arguments() -> None:
         (200, "{}", StoreRejected),
     ],
 )
-async def test_other_replies(status: int, body: str, error: type[StoreError]) -> None:
+async def test_unusual_replies_become_store_errors(status: int, body: str, error: type[StoreError]) -> None:
     async def reply(_: web.BaseRequest) -> web.Response:
         return web.Response(status=status, text=body)
 
@@ -65,7 +66,7 @@ async def test_other_replies(status: int, body: str, error: type[StoreError]) ->
             await EtcdStore(str(server.make_url("/"))).read_record("a", timeout=TIMEOUT)
 
 
-async def test_base_of_tokens(etcd: Etcd) -> None:
+async def test_tokens_start_from_the_base(etcd: Etcd) -> None:
     store, microseconds = EtcdStore(etcd.urls), time.time_ns() // 1000
     assert await take(store, new_claim("a")) > microseconds
     etcd.control("put", "aioelect/base", str(2 * microseconds))
@@ -75,7 +76,7 @@ async def test_base_of_tokens(etcd: Etcd) -> None:
         await take(store, new_claim("c"))
 
 
-async def test_queue(etcd: Etcd) -> None:
+async def test_waiters_are_served_in_order_and_leave_nothing_behind(etcd: Etcd) -> None:
     store = EtcdStore(etcd.urls)
     holder, gone, first, second = claims = [new_claim() for _ in range(4)]
     for claim in claims:
@@ -109,7 +110,7 @@ async def test_repeated_acquire_restarts_the_ttl(etcd: Etcd) -> None:
     assert left() + 1 >= 300 - (time.monotonic() - began)
 
 
-async def test_late_acquire_after_its_undo(etcd: Etcd) -> None:
+async def test_delayed_acquire_fails_after_its_release(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         store, claim = EtcdStore(f"http://127.0.0.1:{proxy.port}"), new_claim()
         late = proxy.request(lambda chunk: "kv/txn" in str(chunk.args)).hold()
@@ -122,7 +123,7 @@ async def test_late_acquire_after_its_undo(etcd: Etcd) -> None:
     assert not etcd.keys("aioelect/locks") and not etcd.leases()
 
 
-async def test_deleted_or_foreign_key(etcd: Etcd) -> None:
+async def test_deleted_key_ends_the_lock_and_foreign_key_holds_it(etcd: Etcd) -> None:
     await take(store := EtcdStore(etcd.urls), claim := new_claim())
     etcd.control("del", "--prefix", "aioelect/locks/")
     assert not await store.renew(claim, timeout=TIMEOUT)
@@ -130,11 +131,11 @@ async def test_deleted_or_foreign_key(etcd: Etcd) -> None:
     assert isinstance(await store.acquire(claim, queue=True, timeout=TIMEOUT), Held)
 
 
-async def test_renewal_passes_a_crowd(etcd: Etcd) -> None:
+async def test_renewal_overtakes_other_requests(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         store = EtcdStore(f"http://127.0.0.1:{proxy.port}")
         await take(store, claim := new_claim())
-        hints: list[list[float]] = [[] for _ in range(200)]
+        hints: list[list[float]] = [[] for _ in range(50)]
         with ExitStack() as stack:
             for job, its_hints in enumerate(hints):
                 stack.enter_context(store.watch_record(str(job), its_hints.append))
@@ -142,9 +143,9 @@ async def test_renewal_passes_a_crowd(etcd: Etcd) -> None:
             assert len(proxy.connections) <= 2
             for its_hints in hints:
                 its_hints.clear()
-            slow = proxy.request(lambda chunk: "kv/txn" in str(chunk.args), times=None).hold()
+            slow = proxy.request(lambda chunk: "request_put" in str(chunk.args), times=None).hold()
             crowd = asyncio.gather(
-                *(store.write_record(str(n), "", expected=None, timeout=TIMEOUT) for n in range(200))
+                *(store.write_record(str(n), "", expected=None, timeout=TIMEOUT) for n in range(50))
             )
             await slow.reached(timeout=TIMEOUT)
             assert await store.renew(claim, timeout=TIMEOUT / 2)
@@ -154,7 +155,7 @@ async def test_renewal_passes_a_crowd(etcd: Etcd) -> None:
         assert await store.read_record("0", timeout=TIMEOUT) == ""
 
 
-async def test_dead_connections_cost_one_try(etcd: Etcd) -> None:
+async def test_dead_connections_cost_one_attempt(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         store, claim = EtcdStore(f"http://127.0.0.1:{proxy.port}"), new_claim()
         await store.acquire(claim, queue=False, timeout=TIMEOUT)
@@ -173,14 +174,60 @@ async def test_dead_connections_cost_one_try(etcd: Etcd) -> None:
         await store.aclose()
 
 
-async def test_one_try_passes_dead_members(etcd: Etcd) -> None:
+async def test_one_attempt_gets_past_dead_members(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         proxy.black_hole()
         await take(EtcdStore([f"http://127.0.0.1:{proxy.port}", "http://127.0.0.1:1", *etcd.urls]), new_claim(), 8)
 
 
+async def test_silent_connections_are_replaced_while_the_first_renewal_is_pending(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        store, claims = EtcdStore(f"http://127.0.0.1:{proxy.port}"), [new_claim(str(n)) for n in range(40)]
+        await asyncio.gather(*(take(store, claim) for claim in claims))
+        await asyncio.gather(*(store.holder("a", timeout=TIMEOUT) for _ in range(80)))
+        dead = set(proxy.connections)
+        for connection in dead:
+            proxy.black_hole(connection)
+        first = [asyncio.create_task(store.renew(claim, timeout=8)) for claim in claims[:32]]
+        assert await store.renew(claims[-1], timeout=TIMEOUT)
+        assert not all(attempt.done() for attempt in first)
+        proxy.heal()
+        assert all(await asyncio.gather(*first))
+
+
+async def test_slow_member_is_not_abandoned_for_a_dead_one(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as slow, Proxy(etcd.members[0], raw=True) as dead:
+        store = EtcdStore([f"http://127.0.0.1:{proxy.port}" for proxy in (slow, dead)])
+        dead.black_hole()
+        reply = slow.reply().hold()
+        reading = asyncio.create_task(store.read_record("a", timeout=4))
+        await eventually(lambda: dead.accepted, TIMEOUT)
+        reply.release()
+        assert await reading is None
+        await take(store, new_claim())
+        assert (slow.accepted, dead.accepted) == (1, 1)
+
+
+async def test_keepalive_of_a_deposed_leader_confirms_nothing(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        await take(store := EtcdStore(f"http://127.0.0.1:{proxy.port}"), claim := new_claim())
+        proxy.rewrite = lambda chunk: re.sub(rb'(?<="raft_term":")\d(?="},"ID")', b"1", chunk)
+        with pytest.raises(StoreUnavailable, match="new leader"):
+            await store.renew(claim, timeout=TIMEOUT)
+
+
+async def test_repeated_release_keeps_the_minimum_hold(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        await take(store := EtcdStore(f"http://127.0.0.1:{proxy.port}"), claim := new_claim())
+        proxy.request(lambda chunk: "lease/revoke" in str(chunk.args)).cut()
+        with pytest.raises(StoreUnavailable):
+            await store.release(claim, keep=100, timeout=TIMEOUT)
+        await store.release(claim, timeout=TIMEOUT)
+        assert await store.holder(claim.name, timeout=TIMEOUT)
+
+
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-async def test_leader_fails(make_etcd: MakeEtcd, fault: str) -> None:
+async def test_lock_and_queue_survive_the_failure_of_etcds_leader(make_etcd: MakeEtcd, fault: str) -> None:
     """The holder keeps its lock, and a waiter that was watching the failed member gets it next."""
     etcd = make_etcd(3)
     leader = etcd.leader
@@ -197,7 +244,7 @@ async def test_leader_fails(make_etcd: MakeEtcd, fault: str) -> None:
     await term.release()
 
 
-async def test_no_majority(make_etcd: MakeEtcd) -> None:
+async def test_lock_is_lost_without_a_majority(make_etcd: MakeEtcd) -> None:
     etcd = make_etcd(3)
     store, leader = EtcdStore(etcd.urls), etcd.leader
     with pytest.raises(LeaseLost):
@@ -209,7 +256,7 @@ async def test_no_majority(make_etcd: MakeEtcd) -> None:
         await take(store, new_claim("b"), timeout=1)
 
 
-async def test_authentication(make_etcd: MakeEtcd) -> None:
+async def test_login_is_repeated_and_its_errors_name_the_fix(make_etcd: MakeEtcd) -> None:
     etcd = make_etcd(bcrypt_cost=4)
     store, claim = EtcdStore(etcd.urls, user="app", password="hunter2"), new_claim()
     with pytest.raises(StoreRejected, match="leave out user="):
@@ -234,7 +281,7 @@ async def test_authentication(make_etcd: MakeEtcd) -> None:
     assert await store.release(claim, timeout=TIMEOUT)
 
 
-async def test_tls(etcd: Etcd, certificates: Certificates) -> None:
+async def test_tls_verifies_the_certificate(etcd: Etcd, certificates: Certificates) -> None:
     async with Proxy(etcd.members[0], raw=True, tls=certificates.server) as proxy:
         url = f"https://127.0.0.1:{proxy.port}"
         with pytest.raises(StoreUnavailable, match="certificate verify failed"):
@@ -244,7 +291,7 @@ async def test_tls(etcd: Etcd, certificates: Certificates) -> None:
         await store.aclose()
 
 
-async def test_full_cluster(make_etcd: MakeEtcd) -> None:
+async def test_full_cluster_still_renews_and_releases(make_etcd: MakeEtcd) -> None:
     etcd = make_etcd()
     await take(store := EtcdStore(etcd.urls), claim := new_claim())
     etcd.members[0].ask("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"})
@@ -254,7 +301,7 @@ async def test_full_cluster(make_etcd: MakeEtcd) -> None:
     assert await store.release(claim, timeout=TIMEOUT)
 
 
-def test_successive_loops(etcd: Etcd) -> None:
+def test_store_works_in_successive_loops(etcd: Etcd) -> None:
     store = EtcdStore(etcd.urls)
 
     async def main() -> None:

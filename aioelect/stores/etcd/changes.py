@@ -1,0 +1,82 @@
+"""The stream of changes, and how a waiter tells from it whether its turn has come."""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+
+from aioelect.errors import StoreUnavailable
+from aioelect.stores._watchers import Watchers
+from aioelect.stores.etcd.wire import Json, decode
+
+_HISTORY = 1000  # deleted keys; a waiter that has missed more of them asks etcd
+
+
+class Changes:
+    """Wakes the watchers of changed keys, and remembers the keys that were deleted recently.
+
+    Attributes:
+        watchers: they watch a key, the folder that it is in, or "NAME#" for the folders of all permits of a semaphore.
+        position: counts the deletions and the gaps in the stream.
+    """
+
+    def __init__(self, listen: Callable[[], Awaitable[None]]) -> None:
+        self.watchers = Watchers(listen)
+        self.position = 0
+        self._deleted: deque[str] = deque(maxlen=_HISTORY)
+        self._live = False
+
+    def dispatch(self, message: Json) -> None:
+        """Handle one message of the stream."""
+        if message.get("canceled"):
+            raise StoreUnavailable(f"etcd ended the watch ({message.get('cancel_reason')})")
+        if message.get("created"):
+            self._live = True
+            self._deleted.clear()
+            self.position += 1
+            self.watchers.established()
+        for event in message.get("events", ()):
+            key = decode(event["kv"]["key"])
+            if event.get("type") == "DELETE":
+                self._deleted.append(key)
+                self.position += 1
+            folder = key.rpartition("/")[0]
+            self.watchers.changed(key)
+            self.watchers.changed(folder)
+            if (permits := folder.rstrip("0123456789")).endswith("#"):
+                self.watchers.changed(permits)
+
+    def interrupted(self) -> None:
+        """Note that the stream has ended."""
+        self._live = False
+
+    def deleted_since(self, position: int) -> Iterable[str] | None:
+        """Return the keys that were deleted after an earlier `position`, or None if some may have been missed."""
+        count = self.position - position
+        return islice(reversed(self._deleted), count) if self._live and count <= len(self._deleted) else None
+
+
+class Turn:
+    """Follows the keys that a waiter is waiting behind, so that a release wakes only the waiter that can proceed.
+
+    This only filters hints. Whether the waiter gets the lock is always decided by a transaction.
+    """
+
+    def __init__(self, changes: Changes) -> None:
+        """Create it before the request that reads the keys, so that no deletion is missed."""
+        self._changes = changes
+        self._position = changes.position
+        self._ahead: set[str] = set()
+        self._capacity = 1
+
+    def wait_behind(self, keys: Iterable[str], *, capacity: int) -> None:
+        """Make the turn come when fewer than `capacity` of these keys are left."""
+        self._ahead, self._capacity = set(keys), capacity
+
+    def may_have_come(self) -> bool:
+        """Return False if the stream shows that the waiter still has to wait."""
+        deleted = self._changes.deleted_since(self._position)
+        if deleted is None:
+            return True
+        self._ahead.difference_update(deleted)
+        self._position = self._changes.position
+        return len(self._ahead) < self._capacity

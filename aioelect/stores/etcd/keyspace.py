@@ -1,0 +1,88 @@
+"""The keys below a store's prefix, and the requests that locks, permits and records have in common.
+
+    PREFIX/locks/NAME/LEASE                 identity and metadata of a holder or waiter
+    PREFIX/locks/NAME#PERMIT/LEASE          the same for the holder of a semaphore's permit
+    PREFIX/tickets/NAME/PERMITS/LEASE       a holder or waiter of a semaphore with this many permits
+    PREFIX/records/NAME                     a record
+    PREFIX/base                             a token is this number plus the revision that created the holder's key
+"""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from urllib.parse import quote
+
+from aioelect._core.store import Claim, Hint
+from aioelect.errors import StoreRejected
+from aioelect.stores._per_loop import PerLoop
+from aioelect.stores.etcd import wire
+from aioelect.stores.etcd.changes import Turn
+from aioelect.stores.etcd.gateway import Gateway
+from aioelect.stores.etcd.wire import Entry, Json
+
+
+class Keyspace:
+    """Names the keys of a store, and sends requests through the gateway of the running event loop."""
+
+    def __init__(self, prefix: str, gateways: PerLoop[Gateway]) -> None:
+        self.prefix = prefix
+        self.gateways = gateways
+        self._base = f"{prefix}/base"
+
+    def path(self, folder: str, name: str) -> str:
+        """Return the key of a record, or the folder of a lock or semaphore."""
+        return f"{self.prefix}/{folder}/{quote(name, safe=':#')}"
+
+    def create_base(self) -> Json:
+        """Return the operation that sets the base of all tokens, unless it exists."""
+        # Starting from the time keeps tokens above those of Redis, or of a cluster that has lost its data.
+        return wire.put_if_missing(self._base, str(time.time_ns() // 1000))
+
+    def get_base(self) -> Json:
+        """Return the operation that reads the base of all tokens."""
+        return wire.get(wire.one(self._base))
+
+    def token(self, holder: Entry, base: Sequence[Entry]) -> int:
+        """Return the token of a holder, given the result of `get_base()`."""
+        number = base[0].value if base else "0"
+        if not number.isdecimal():
+            message = f"{self._base} is not a number: put the time in microseconds there"
+            raise StoreRejected(message, reason="configuration")
+        return int(number) + holder.created
+
+    async def call(self, path: str, body: Json, deadline: float, *, once: bool = False) -> Json:
+        """Send a request, as `Gateway.call` does."""
+        with self.gateways.use() as gateway:
+            return await gateway.call(path, body, deadline, once=once)
+
+    async def transact(self, operations: Sequence[Json], deadline: float, *, once: bool = False) -> Json:
+        """Run operations atomically, in the given order."""
+        return await self.call("kv/txn", {"success": operations}, deadline, once=once)
+
+    def new_turn(self) -> Turn:
+        """Return a turn that follows the deletions from now on."""
+        with self.gateways.use() as gateway:
+            return Turn(gateway.changes)
+
+    @contextmanager
+    def watch(self, paths: Sequence[str], hint: Hint, *, waiting: bool) -> Iterator[None]:
+        """Call `hint` whenever something may have changed at one of the paths."""
+        with self.gateways.use() as gateway, ExitStack() as stack:
+            for path in paths:
+                stack.enter_context(gateway.changes.watchers.watch(path, hint, waiting=waiting))
+            yield
+
+
+def describe(claim: Claim) -> str:
+    """Return the value of a claim's key."""
+    return json.dumps({"identity": claim.identity, "metadata": claim.metadata})
+
+
+def identity_and_metadata(entry: Entry) -> tuple[str | None, str | None]:
+    """Return what `describe` wrote. A key from another program, such as `etcdctl lock`, has neither."""
+    try:
+        value = json.loads(entry.value)
+        return value["identity"], value["metadata"]
+    except (ValueError, KeyError, TypeError):
+        return None, None

@@ -1,0 +1,98 @@
+"""The etcd lease that the keys of one claim are attached to."""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Sequence
+from typing import TypeVar
+
+from aioelect.errors import StoreUnavailable
+from aioelect.stores.etcd import wire
+from aioelect.stores.etcd.keyspace import Keyspace
+from aioelect.stores.etcd.wire import Json
+
+A = TypeVar("A")
+B = TypeVar("B")
+
+
+class Lease:
+    """A lease that etcd has granted. When it expires or is revoked, etcd deletes its keys."""
+
+    def __init__(self, keyspace: Keyspace, lease_id: int) -> None:
+        self.id = lease_id
+        self._keyspace = keyspace
+
+    @classmethod
+    async def grant(cls, keyspace: Keyspace, seconds: float, deadline: float) -> "Lease":
+        """Return a new lease."""
+        reply = await keyspace.call("lease/grant", {"TTL": math.ceil(seconds)}, deadline)
+        return cls(keyspace, int(reply["ID"]))
+
+    def key(self, folder: str) -> str:
+        """Return the name of this lease's key in a folder."""
+        return f"{folder}/{self.id:x}"
+
+    async def keep_alive(self, operations: Sequence[Json], deadline: float) -> Json | None:
+        """Restart the ttl, and run a transaction in the same round trip. Return its reply, or None after expiry."""
+        try:
+            kept, reply = await both(
+                self._keyspace.call("lease/keepalive", {"ID": str(self.id)}, deadline),
+                self._keyspace.transact(operations, deadline),
+            )
+        except StoreUnavailable as error:
+            if error.reason == "expired":
+                return None
+            raise
+        if int(kept["result"].get("TTL", 0)) <= 0:
+            return None
+        # A transaction needs a majority, but a leader that is cut off still accepts keepalives for a moment.
+        if _raft_term(kept["result"]) < _raft_term(reply):
+            raise StoreUnavailable("etcd elected a new leader during the request", reason="other")
+        return reply
+
+    async def renew(self, folder: str, deadline: float) -> bool:
+        """Restart the ttl. Return whether this lease still holds the lock, since an operator may delete its key."""
+        with self._keyspace.gateways.use() as gateway:
+            async with gateway.renewal_slot(deadline):
+                reply = await self.keep_alive([wire.get_oldest(wire.below(folder))], deadline)
+        return reply is not None and self._is_oldest(reply)
+
+    async def release(self, folders: Sequence[str], keep: float, deadline: float) -> bool:
+        """Remove this lease's keys, after `keep` seconds. Return whether it held the lock in the first folder."""
+        keys = [self.key(folder) for folder in folders]
+        successor = await Lease.grant(self._keyspace, keep, deadline) if keep else None
+        removals = [
+            wire.when(
+                [wire.has_lease(wire.one(key), self.id)],  # an earlier attempt may have moved it already
+                wire.move(key, successor.id) if successor else wire.delete(key),
+            )
+            for key in keys
+        ]
+        # If two members were asked, the second might report our own deletion as a lost lock.
+        reply = await self._keyspace.transact([wire.get_oldest(wire.below(folders[0])), *removals], deadline, once=True)
+        await self.revoke(deadline)
+        return self._is_oldest(reply)
+
+    async def revoke(self, deadline: float) -> None:
+        """End the lease. A write that is still on its way will fail for lack of it."""
+        try:
+            await self._keyspace.call("lease/revoke", {"ID": str(self.id)}, deadline)
+        except StoreUnavailable as error:
+            if error.reason != "expired":
+                raise
+
+    def _is_oldest(self, reply: Json) -> bool:
+        return any(entry.lease == self.id for entry in wire.ranges(reply)[0])
+
+
+async def both(first: Awaitable[A], second: Awaitable[B]) -> tuple[A, B]:
+    """Await two requests concurrently. An error is raised unwrapped, and only when both have ended."""
+    a, b = await asyncio.gather(first, second, return_exceptions=True)
+    if isinstance(a, BaseException):
+        raise a
+    if isinstance(b, BaseException):
+        raise b
+    return a, b
+
+
+def _raft_term(reply: Json) -> int:
+    return int(reply["header"].get("raft_term", 0))

@@ -1,0 +1,106 @@
+"""The connections to one member of the cluster."""
+
+import asyncio
+import math
+import ssl
+from collections.abc import Callable
+
+import aiohttp
+
+from aioelect._util import clock
+from aioelect.errors import StoreUnavailable
+from aioelect.stores.etcd.errors import translated
+from aioelect.stores.etcd.wire import Json, parse
+
+_SOCKET_TIMEOUT = 60.0  # for the stream, which may be dead after so much silence; requests have their own deadlines
+
+
+class Member:
+    """Sends each request on a connection of its own, and logs in when necessary.
+
+    Idle connections are reused. Each belongs to its own aiohttp session, because aiohttp can't close the idle
+    connections of a shared pool while other requests are still waiting for their replies.
+
+    Attributes:
+        answered_at: when the last reply arrived.
+    """
+
+    def __init__(self, url: str, login: Json | None, tls: ssl.SSLContext | None) -> None:
+        self.answered_at = -math.inf
+        self._url = url
+        self._login = login
+        self._tls = tls
+        self._auth: dict[str, str] = {}
+        self._logging_in = asyncio.Lock()
+        self._sessions: set[aiohttp.ClientSession] = set()
+        self._idle: dict[aiohttp.ClientSession, float] = {}  # with the time of the last reply, latest last
+        self._closed = False
+
+    async def request(self, path: str, body: Json) -> Json:
+        """Return the reply to a request. The caller limits the time."""
+        if self._login is None:
+            return await self._post(path, body, {})
+        if auth := self._auth:
+            try:
+                return await self._post(path, body, auth)
+            except StoreUnavailable as error:
+                if error.reason != "authentication":
+                    raise
+        async with self._logging_in:  # checking a password is slow, so one request does it for all
+            if self._auth is auth:
+                reply = await self._post("auth/authenticate", self._login, {})
+                self._auth = {"Authorization": reply["token"]}
+        return await self._post(path, body, self._auth)
+
+    async def stream(self, path: str, body: Json, on_message: Callable[[Json], None]) -> None:
+        """Pass on the messages of a streamed reply until it ends. An earlier request must have logged in."""
+        rest = b""
+        with translated():
+            async with (
+                self._new_session() as session,
+                session.post(f"{self._url}/v3/{path}", json=body, headers=self._auth) as response,
+            ):
+                async for chunk in response.content.iter_any():  # a line may be too long for readline()
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    for line in lines:
+                        on_message(parse(line, response.status)["result"])
+
+    async def close_idle(self, since: float) -> None:
+        """Close the idle connections that have had no reply since this time."""
+        while stale := next((session for session, used_at in self._idle.items() if used_at < since), None):
+            await self._close(stale)
+
+    async def aclose(self) -> None:
+        """Close all connections, and send no more requests."""
+        self._closed = True
+        for session in list(self._sessions):
+            await self._close(session)
+
+    async def _post(self, path: str, body: Json, headers: dict[str, str]) -> Json:
+        session = self._idle.popitem()[0] if self._idle else self._new_session()
+        self._sessions.add(session)
+        try:
+            with translated():
+                async with session.post(f"{self._url}/v3/{path}", json=body, headers=headers) as response:
+                    data = await response.read()
+        except BaseException:
+            await self._close(session)
+            raise
+        self.answered_at = clock.now()
+        if not session.closed:
+            self._idle[session] = self.answered_at
+        return parse(data, response.status)
+
+    def _new_session(self) -> aiohttp.ClientSession:
+        if self._closed:
+            raise StoreUnavailable("no connection to etcd: the store was closed", reason="connection")
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=self._tls or True),
+            timeout=aiohttp.ClientTimeout(sock_connect=_SOCKET_TIMEOUT, sock_read=_SOCKET_TIMEOUT),
+            headers={"Grpc-Metadata-Hasleader": "true"},  # otherwise a member without a leader just stays silent
+        )
+
+    async def _close(self, session: aiohttp.ClientSession) -> None:
+        self._idle.pop(session, None)
+        await session.close()
+        self._sessions.discard(session)

@@ -1,0 +1,136 @@
+"""A semaphore whose cost doesn't depend on the number of permits or waiters.
+
+Each permit is an ordinary lock, which gives exclusion and tokens. Waiters don't queue for those locks. Instead, every
+claim keeps a ticket in one queue until it is released, and the oldest `permits` tickets may take a free permit. The
+tickets only provide order and select whom to wake. Each number of permits has its own queue, so that instances with a
+smaller number don't hold up those with a larger one during a deploy.
+"""
+
+import random
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from itertools import takewhile
+
+from aioelect._core import timing
+from aioelect._core.permits import permit_name
+from aioelect._core.store import Claim, Granted, Held, Hint
+from aioelect._util import clock
+from aioelect.stores.etcd import wire
+from aioelect.stores.etcd.changes import Turn
+from aioelect.stores.etcd.keyspace import Keyspace, describe
+from aioelect.stores.etcd.lease import Lease, both
+from aioelect.stores.etcd.wire import Entry, Json
+
+
+class AnyPermit:
+    """Implements `Locking` for one claim on a semaphore."""
+
+    def __init__(self, keyspace: Keyspace, permits: int) -> None:
+        self._keyspace = keyspace
+        self._permits = permits
+        self._lease: Lease | None = None
+        self._permit: int | None = None
+        self._turn: Turn | None = None
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        deadline, turn = clock.now() + timeout, self._keyspace.new_turn()
+        lease, reply = await self._read_with_lease(claim, deadline)
+        while True:  # this repeats if another claim was faster to take the permit
+            tickets, locks, base = wire.ranges(reply)
+            holders = self._holders(claim.name, locks)
+            for permit, holder in holders.items():
+                if holder.lease == lease.id:
+                    self._permit = permit
+                    return Granted(self._keyspace.token(holder, base), permit)
+
+            ahead = list(takewhile(lambda ticket: ticket.lease != lease.id, tickets))
+            queued = len(ahead) < len(tickets)
+            free = self._choose(holders, ahead, queued=queued)
+            if free is None and (queued or not queue):
+                break
+            writes = [wire.put_if_missing(lease.key(self._tickets(claim.name)), "", lease.id)]
+            if free is not None:
+                writes += self._take(claim, lease, free)
+            reply = await self._keyspace.transact(writes + self._reads(claim.name), deadline)
+
+        if not queue:
+            self._lease = None  # first, so that no later attempt uses a lease that is being revoked
+            await lease.revoke(deadline)
+        elif len(ahead) >= self._permits:
+            turn.wait_behind((ticket.key for ticket in ahead), capacity=self._permits)
+        else:  # some holders have no ticket ahead of ours, so any of them may be the next to leave
+            turn.wait_behind((holder.key for holder in holders.values()), capacity=self._permits)
+        self._turn = turn
+        return Held(claim.ttl * timing.RENEW_AT)  # asking again renews the waiter's lease
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        if self._lease is None or self._permit is None:
+            return False
+        return await self._lease.renew(self._lock(claim.name, self._permit), clock.now() + timeout)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        if self._lease is None:
+            return False
+        if self._permit is None:
+            await self._lease.revoke(clock.now() + timeout)
+            return False
+        folders = self._lock(claim.name, self._permit), self._tickets(claim.name)
+        return await self._lease.release(folders, keep, clock.now() + timeout)
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        def on_change(seconds: float) -> None:
+            if self._turn is None or self._turn.may_have_come():
+                hint(seconds)
+
+        paths = self._tickets(name), self._keyspace.path("locks", f"{name}#")
+        return self._keyspace.watch(paths, on_change, waiting=bool(waiter))
+
+    async def _read_with_lease(self, claim: Claim, deadline: float) -> tuple[Lease, Json]:
+        """Read the semaphore. In the same round trip, keep our lease alive or get a new one."""
+        reads = self._reads(claim.name)
+        if self._lease and (reply := await self._lease.keep_alive(reads, deadline)):
+            return self._lease, reply
+        self._lease, reply = await both(
+            Lease.grant(self._keyspace, claim.ttl, deadline), self._keyspace.transact(reads, deadline)
+        )
+        return self._lease, reply
+
+    def _holders(self, name: str, locks: Sequence[Entry]) -> dict[int, Entry]:
+        """Return the oldest key of each permit that is taken."""
+        start, holders = len(self._keyspace.path("locks", f"{name}#")), dict[int, Entry]()
+        numbers = {str(permit): permit for permit in range(self._permits)}
+        for entry in locks:
+            if (number := entry.key[start:].partition("/")[0]) in numbers:
+                holders.setdefault(numbers[number], entry)
+        return holders
+
+    def _choose(self, holders: dict[int, Entry], ahead: Sequence[Entry], *, queued: bool) -> int | None:
+        """Return the permit to take, or None if the claim has to wait. Concurrent claims rarely choose the same."""
+        free = [permit for permit in range(self._permits) if permit not in holders]
+        if not free or len(ahead) >= self._permits:
+            return None
+        if not queued:
+            return random.choice(free)
+        still_choosing = {ticket.lease for ticket in ahead} - {holder.lease for holder in holders.values()}
+        return free[len(still_choosing) % len(free)]
+
+    def _take(self, claim: Claim, lease: Lease, permit: int) -> list[Json]:
+        folder = self._lock(claim.name, permit)
+        # The second condition stops a delayed earlier attempt from taking a second permit.
+        conditions = wire.is_empty(wire.below(folder)), wire.lacks_lease(self._all_locks(claim.name), lease.id)
+        take = wire.put(lease.key(folder), describe(claim), lease.id)
+        return [wire.when(conditions, take), self._keyspace.create_base()]
+
+    def _reads(self, name: str) -> list[Json]:
+        tickets = wire.below(self._tickets(name))
+        return [wire.get_in_order(tickets), wire.get_in_order(self._all_locks(name)), self._keyspace.get_base()]
+
+    def _tickets(self, name: str) -> str:
+        return f"{self._keyspace.path('tickets', name)}/{self._permits}"
+
+    def _lock(self, name: str, permit: int) -> str:
+        return self._keyspace.path("locks", permit_name(name, permit))
+
+    def _all_locks(self, name: str) -> Json:
+        path = self._keyspace.path("locks", name)
+        return wire.between(f"{path}#0", f"{path}#:")  # ":" follows "9"

@@ -1,0 +1,137 @@
+"""The messages of etcd's JSON gateway, which sends bytes as base64 and numbers as strings, and omits empty fields."""
+
+import base64
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from aioelect.errors import StoreRejected, StoreUnavailable
+from aioelect.stores.etcd.errors import from_reply
+
+Json = dict[str, Any]
+
+
+class Entry(NamedTuple):
+    """A key that etcd has returned, with the ID of its lease and the revision that created it."""
+
+    key: str
+    value: str
+    lease: int
+    created: int
+
+
+def encode(text: str) -> str:
+    """Return a key or value as the gateway takes it."""
+    return base64.b64encode(text.encode()).decode()
+
+
+def decode(field: str) -> str:
+    """Return the text of a key or value."""
+    return base64.b64decode(field).decode(errors="replace")
+
+
+def one(key: str) -> Json:
+    """Return the range that contains only this key."""
+    return {"key": encode(key)}
+
+
+def between(first: str, end: str) -> Json:
+    """Return the range from `first` up to, but not including, `end`."""
+    return {"key": encode(first), "range_end": encode(end)}
+
+
+def below(folder: str) -> Json:
+    """Return the range of the keys that begin with `folder` and a slash."""
+    return between(f"{folder}/", f"{folder}0")  # "0" follows "/"
+
+
+def is_empty(keys: Json) -> Json:
+    """Return the condition that a range contains no key."""
+    return keys | {"target": "CREATE", "create_revision": 0}
+
+
+def has_value(key: str, value: str) -> Json:
+    """Return the condition that a key exists and has this value."""
+    return one(key) | {"target": "VALUE", "value": encode(value)}
+
+
+def has_lease(keys: Json, lease: int) -> Json:
+    """Return the condition that a range contains keys, and that all are attached to the lease."""
+    return keys | {"target": "LEASE", "lease": str(lease)}
+
+
+def lacks_lease(keys: Json, lease: int) -> Json:
+    """Return the condition that no key in a range is attached to the lease."""
+    return has_lease(keys, lease) | {"result": "NOT_EQUAL"}
+
+
+def when(conditions: Sequence[Json], operation: Json) -> Json:
+    """Return an operation that takes effect only if all conditions hold."""
+    return {"request_txn": {"compare": conditions, "success": [operation]}}
+
+
+def put(key: str, value: str, lease: int = 0) -> Json:
+    """Return the operation that writes a key."""
+    return {"request_put": one(key) | {"value": encode(value), "lease": str(lease)}}
+
+
+def put_if_missing(key: str, value: str, lease: int = 0) -> Json:
+    """Return the operation that creates a key unless it exists."""
+    return when([is_empty(one(key))], put(key, value, lease))
+
+
+def move(key: str, lease: int) -> Json:
+    """Return the operation that attaches an existing key to another lease."""
+    return {"request_put": one(key) | {"ignore_value": True, "lease": str(lease)}}
+
+
+def delete(key: str) -> Json:
+    """Return the operation that deletes a key."""
+    return {"request_delete_range": one(key)}
+
+
+def get(keys: Json) -> Json:
+    """Return the operation that reads a range."""
+    return {"request_range": keys}
+
+
+def get_in_order(keys: Json) -> Json:
+    """Return the operation that reads a range without its values, oldest key first."""
+    return get(keys | {"sort_target": "CREATE", "sort_order": "ASCEND", "keys_only": True})
+
+
+def get_oldest(keys: Json) -> Json:
+    """Return the operation that reads the oldest key of a range."""
+    return get(keys | {"sort_target": "CREATE", "sort_order": "ASCEND", "limit": 1})
+
+
+def entries(reply: Json) -> list[Entry]:
+    """Return the keys in the reply to a range request."""
+    return [
+        Entry(decode(kv["key"]), decode(kv.get("value", "")), int(kv.get("lease", 0)), int(kv["create_revision"]))
+        for kv in reply.get("kvs", ())
+    ]
+
+
+def ranges(reply: Json) -> list[list[Entry]]:
+    """Return the result of each read in the reply to a transaction."""
+    return [entries(result["response_range"]) for result in reply["responses"] if "response_range" in result]
+
+
+def parse(data: bytes, status: int) -> Json:
+    """Return a reply, or raise the store error that it stands for."""
+    try:
+        reply = json.loads(data)
+    except ValueError:
+        reply = None
+    match reply:
+        case {"error": {"message": text} as error}:  # in a stream
+            raise from_reply(error.get("grpc_code", error.get("code")), text)
+        case {"code": code, "message": text}:
+            raise from_reply(code, text)
+        case {"header": _} | {"result": _} if status == 200:
+            return dict(reply)
+    if status >= 500 or status == 429:  # from a load balancer
+        raise StoreUnavailable(f"etcd is unavailable (HTTP {status})", reason="connection")
+    message = f"this is not etcd's JSON gateway (HTTP {status}): correct the URL, or pass etcd --enable-grpc-gateway"
+    raise StoreRejected(message, reason="configuration")

@@ -1,0 +1,152 @@
+"""`EtcdStore` when it is busy or etcd is slow. The tests count HTTP requests and connections."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+
+import pytest
+
+from aioelect import Elector, FencedLock, Semaphore
+from aioelect.stores import Claim, EtcdStore, Held
+from support.etcd import Etcd
+from support.proxy import Proxy
+from support.wait import eventually
+
+TIMEOUT = 30
+LONG = 300  # a ttl so long that nothing is renewed, and only a hint can wake a waiter
+
+
+@pytest.fixture
+async def proxy(etcd: Etcd) -> AsyncIterator[Proxy]:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        yield proxy
+
+
+def new_store(proxy: Proxy) -> EtcdStore:
+    return EtcdStore(f"http://127.0.0.1:{proxy.port}")
+
+
+def new_claim(name: str, ttl: float) -> Claim:
+    return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+
+
+def requests(proxy: Proxy, path: str = "") -> int:
+    return sum(chunk.args[0].startswith(f"POST /v3/{path}".encode()) for chunk in proxy.commands)
+
+
+async def requests_per_term(proxy: Proxy, locks: list[FencedLock] | list[Semaphore], hold: float) -> float:
+    """Let one task for each lock take terms in a loop, and count from the time when all have had one."""
+    terms = [0] * len(locks)
+    stopping = False
+
+    async def work(index: int) -> None:
+        while not stopping:
+            async with locks[index]:
+                terms[index] += 1
+                await asyncio.sleep(hold)
+
+    async with asyncio.TaskGroup() as group:
+        for index in range(len(locks)):
+            group.create_task(work(index))
+        await eventually(lambda: all(terms), TIMEOUT)
+        requests_before, terms_before = requests(proxy), sum(terms)
+        await eventually(lambda: sum(terms) >= terms_before + max(40, 3 * len(locks)), TIMEOUT)
+        stopping = True
+        return (requests(proxy) - requests_before) / (sum(terms) - terms_before)
+
+
+@pytest.mark.parametrize("instances", [3, 20])
+async def test_cost_of_a_contended_lock_does_not_grow_with_the_instances(proxy: Proxy, instances: int) -> None:
+    locks = [FencedLock(new_store(proxy), "a", ttl=LONG) for _ in range(instances)]
+    assert await requests_per_term(proxy, locks, hold=0.01) < 7
+
+
+@pytest.mark.parametrize(("instances", "permits"), [(3, 20), (20, 2)])
+async def test_contended_semaphore_costs_under_ten_requests(proxy: Proxy, instances: int, permits: int) -> None:
+    limits = [Semaphore(new_store(proxy), "a", permits=permits, ttl=LONG) for _ in range(instances)]
+    assert await requests_per_term(proxy, limits * permits, hold=0.05) < 10
+
+
+async def test_release_is_noticed_if_it_overtakes_the_waiters_reply(etcd: Etcd, proxy: Proxy) -> None:
+    store, live = new_store(proxy), asyncio.Event()
+    term = await FencedLock(EtcdStore(etcd.urls), "a", ttl=LONG).acquire()
+    with store.watch("a", lambda _: live.set()):
+        await live.wait()
+        reply = proxy.reply(lambda chunk: "response_txn" in str(chunk.args)).hold()
+        event = proxy.reply(lambda chunk: "DELETE" in str(chunk.args)).delay(0)
+        waiter = asyncio.create_task(FencedLock(store, "a", ttl=LONG).acquire())
+        await reply.reached(timeout=TIMEOUT)
+        await term.release()
+        await event.reached(timeout=TIMEOUT)
+        reply.release()
+        await (await asyncio.wait_for(waiter, TIMEOUT)).release()
+
+
+async def test_release_is_noticed_if_the_stream_has_missed_it(etcd: Etcd, proxy: Proxy) -> None:
+    term = await FencedLock(EtcdStore(etcd.urls), "a", ttl=LONG).acquire()
+    waiter = asyncio.create_task(FencedLock(new_store(proxy), "a", ttl=LONG).acquire())
+    await proxy.reply(lambda chunk: '"created"' in str(chunk.args)).delay(0).reached(timeout=TIMEOUT)
+    await asyncio.sleep(0.3)
+    proxy.reply(lambda chunk: "DELETE" in str(chunk.args)).cut()
+    await term.release()
+    await (await asyncio.wait_for(waiter, TIMEOUT)).release()
+
+
+async def test_burst_of_locks_succeeds_beside_a_held_lock(proxy: Proxy) -> None:
+    store = new_store(proxy)
+
+    async def take(number: int) -> None:
+        async with FencedLock(store, f"burst-{number}", wait=TIMEOUT):
+            pass
+
+    async with FencedLock(store, "held", ttl=3):
+        await asyncio.gather(*map(take, range(1500)))
+    assert proxy.accepted <= 3 * store.max_in_flight
+
+
+async def test_renewals_of_many_locks_share_connections(proxy: Proxy) -> None:
+    store, claims = new_store(proxy), [new_claim(str(number), LONG) for number in range(200)]
+    for claim in claims:
+        await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    assert all(await asyncio.gather(*(store.renew(claim, timeout=LONG) for claim in claims)))
+    assert proxy.accepted <= 64
+
+
+async def test_leader_stays_and_locks_are_acquired_when_each_reply_takes_a_fifth_of_the_ttl(proxy: Proxy) -> None:
+    store, ttl = new_store(proxy), 7.5
+    async with Elector(store, "leader", ttl=ttl) as elector:
+        term = await elector.wait_elected()
+        proxy.reply(times=None).delay(ttl / 5)
+        async with FencedLock(store, "a", ttl=ttl, wait=TIMEOUT), Semaphore(store, "b", permits=2, ttl=ttl):
+            await asyncio.sleep(ttl)
+            assert term.is_valid
+            assert len(proxy.connections) <= 16
+            proxy.clear()
+
+
+@pytest.mark.parametrize("permits", [None, 2])
+async def test_killed_waiters_expire_together(etcd: Etcd, permits: int | None) -> None:
+    store = EtcdStore(etcd.urls)
+    lock = FencedLock(store, "a", wait=0) if permits is None else Semaphore(store, "a", permits=permits, wait=0)
+    terms = [await lock.acquire() for _ in range(permits or 1)]
+    for _ in range(10):
+        locking = store if permits is None else store.any_permit(permits)
+        assert isinstance(await locking.acquire(new_claim("a", ttl=2), queue=True, timeout=TIMEOUT), Held)
+    for term in terms:
+        await term.release()
+    await eventually(lambda: not etcd.leases(), timeout=10)
+    await (await lock.acquire()).release()
+
+
+async def test_connections_of_discarded_stores_do_not_pile_up(proxy: Proxy) -> None:
+    for _ in range(100):
+        async with FencedLock(new_store(proxy), "a"):
+            assert len(proxy.connections) <= 10
+
+
+async def test_stream_that_is_dropped_at_once_is_reopened_with_backoff(proxy: Proxy) -> None:
+    drop = proxy.reply(lambda chunk: '"created"' in str(chunk.args), times=None).cut()
+    with new_store(proxy).watch_record("a", lambda _: None):
+        await drop.reached(timeout=TIMEOUT)
+        await asyncio.sleep(8)
+    assert requests(proxy, "watch") <= 6
