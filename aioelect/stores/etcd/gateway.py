@@ -36,22 +36,22 @@ class Gateway:
 
         A silent member may be dead or merely slow, so its request stays open while the next member is asked.
         """
-        waiting_since = clock.now()
-        silence = (deadline - waiting_since) * _SILENT_AFTER
+        sent_at = waiting_since = clock.now()
+        silence = (deadline - sent_at) * _SILENT_AFTER
         untried = self._members[:1] if once else self._members.copy()
         pending: dict[asyncio.Task[Json], Member] = {}
         first = untried[0]
         try:
             while (left := deadline - clock.now()) > 0:
                 # A member that answers other requests is busy, and asking twice would only add to the load.
-                if untried and all(member.answered_at < waiting_since for member in pending.values()):
+                if untried and all(member.is_silent(path, waiting_since) for member in pending.values()):
                     member = untried.pop(0)
                     pending[spawn(member.request(path, body))] = member
                 waiting_since = clock.now()
                 done, _ = await asyncio.wait(pending, timeout=min(silence, left), return_when=asyncio.FIRST_COMPLETED)
                 if not done:
                     for member in pending.values():
-                        await member.close_idle(since=waiting_since)  # they may be dead too
+                        member.close_idle(since=waiting_since)  # they may be dead too
                     continue
                 member = pending.pop(request := done.pop())
                 try:
@@ -67,7 +67,8 @@ class Gateway:
                         self._switch_to(member)
                     return reply
             for member in pending.values():
-                self._leave(member)
+                if member.is_silent(path, sent_at):
+                    self._leave(member)
             raise StoreUnavailable("etcd didn't answer in time", reason="timeout")
         finally:
             for request in pending:
@@ -83,16 +84,19 @@ class Gateway:
             async with asyncio.timeout(deadline - clock.now()):
                 await self._renewals.acquire()
 
-        def release() -> None:
-            if not timer.cancelled():
-                timer.cancel()
-                self._renewals.release()
+        def on_silence() -> None:
+            self._members[0].close_idle(since=sent_at)  # before the next renewal can pick one of them
+            timer.cancel()
+            self._renewals.release()
 
-        timer = asyncio.get_running_loop().call_later((deadline - clock.now()) * _SILENT_AFTER, release)
+        sent_at = clock.now()
+        timer = asyncio.get_running_loop().call_later((deadline - sent_at) * _SILENT_AFTER, on_silence)
         try:
             yield
         finally:
-            release()
+            if not timer.cancelled():
+                timer.cancel()
+                self._renewals.release()
 
     async def aclose(self) -> None:
         """End the stream, and close all connections."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import aiohttp
 
 from aioelect._util import clock
+from aioelect._util.tasks import spawn
 from aioelect.errors import StoreUnavailable
 from aioelect.stores.etcd.errors import translated
 from aioelect.stores.etcd.wire import Json, parse
@@ -20,13 +21,9 @@ class Member:
 
     Idle connections are reused. Each belongs to its own aiohttp session, because aiohttp can't close the idle
     connections of a shared pool while other requests are still waiting for their replies.
-
-    Attributes:
-        answered_at: when the last reply arrived.
     """
 
     def __init__(self, url: str, login: Json | None, tls: ssl.SSLContext | None) -> None:
-        self.answered_at = -math.inf
         self._url = url
         self._login = login
         self._tls = tls
@@ -34,6 +31,7 @@ class Member:
         self._logging_in = asyncio.Lock()
         self._sessions: set[aiohttp.ClientSession] = set()
         self._idle: dict[aiohttp.ClientSession, float] = {}  # with the time of the last reply, latest last
+        self._answered_at: dict[str, float] = {}  # by path
         self._closed = False
 
     async def request(self, path: str, body: Json) -> Json:
@@ -65,10 +63,18 @@ class Member:
                     for line in lines:
                         on_message(parse(line, response.status)["result"])
 
-    async def close_idle(self, since: float) -> None:
+    def is_silent(self, path: str, since: float) -> bool:
+        """Return whether no request of this kind has been answered since this time.
+
+        The kind matters: a member whose disk hangs still answers keepalives, but no transactions.
+        """
+        return self._answered_at.get(path, -math.inf) < since
+
+    def close_idle(self, since: float) -> None:
         """Close the idle connections that have had no reply since this time."""
-        while stale := next((session for session, used_at in self._idle.items() if used_at < since), None):
-            await self._close(stale)
+        for session in [session for session, used_at in self._idle.items() if used_at < since]:
+            del self._idle[session]
+            spawn(self._close(session))
 
     async def aclose(self) -> None:
         """Close all connections, and send no more requests."""
@@ -86,9 +92,9 @@ class Member:
         except BaseException:
             await self._close(session)
             raise
-        self.answered_at = clock.now()
+        self._answered_at[path] = clock.now()
         if not session.closed:
-            self._idle[session] = self.answered_at
+            self._idle[session] = self._answered_at[path]
         return parse(data, response.status)
 
     def _new_session(self) -> aiohttp.ClientSession:

@@ -188,7 +188,8 @@ async def test_silent_connections_are_replaced_while_the_first_renewal_is_pendin
         dead = set(proxy.connections)
         for connection in dead:
             proxy.black_hole(connection)
-        first = [asyncio.create_task(store.renew(claim, timeout=8)) for claim in claims[:32]]
+        first = [asyncio.create_task(store.renew(claim, timeout=12)) for claim in claims[:32]]
+        await asyncio.sleep(0)  # they take all slots for renewals
         assert await store.renew(claims[-1], timeout=TIMEOUT)
         assert not all(attempt.done() for attempt in first)
         proxy.heal()
@@ -206,6 +207,17 @@ async def test_slow_member_is_not_abandoned_for_a_dead_one(etcd: Etcd) -> None:
         assert await reading is None
         await take(store, new_claim())
         assert (slow.accepted, dead.accepted) == (1, 1)
+
+
+async def test_member_that_answers_only_keepalives_is_replaced(etcd: Etcd) -> None:
+    async with Proxy(etcd.members[0], raw=True) as proxy:
+        await take(store := EtcdStore([f"http://127.0.0.1:{proxy.port}", *etcd.urls]), claim := new_claim())
+        proxy.request(lambda chunk: "kv/txn" in str(chunk.args), times=None).hold()
+        renewals = []
+        for _ in range(12):
+            renewals.append(asyncio.create_task(store.renew(claim, timeout=4)))
+            await asyncio.sleep(0.4)
+        assert all(await asyncio.gather(*renewals))
 
 
 async def test_keepalive_of_a_deposed_leader_confirms_nothing(etcd: Etcd) -> None:
