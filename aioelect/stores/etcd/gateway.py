@@ -48,12 +48,10 @@ class Gateway:
                     member = untried.pop(0)
                     pending[spawn(member.request(path, body))] = member
                 waiting_since = clock.now()
-                done, _ = await asyncio.wait(pending, timeout=min(silence, left), return_when=asyncio.FIRST_COMPLETED)
-                if not done:
-                    for member in pending.values():
-                        member.close_idle(since=waiting_since)  # they may be dead too
+                request = await _next_finished(pending, min(silence, left))
+                if request is None:
                     continue
-                member = pending.pop(request := done.pop())
+                member = pending.pop(request)
                 try:
                     reply = request.result()
                 except StoreUnavailable as error:
@@ -125,3 +123,14 @@ class Gateway:
             self.changes.interrupted()
         if not stream.cancelled():
             stream.result()
+
+
+async def _next_finished(pending: dict[asyncio.Task[Json], Member], timeout: float) -> asyncio.Task[Json] | None:
+    """Return a finished request. If all stay silent, close their members' idle connections, which may be dead too."""
+    began = clock.now()
+    done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+    if done:
+        return done.pop()
+    for member in pending.values():
+        member.close_idle(since=began)
+    return None

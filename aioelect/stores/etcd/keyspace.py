@@ -1,10 +1,10 @@
 """The keys below a store's prefix, and the requests that locks, permits and records have in common.
 
-    PREFIX/locks/NAME/LEASE                 identity and metadata of a holder or waiter
-    PREFIX/locks/NAME#PERMIT/LEASE          the same for the holder of a semaphore's permit
-    PREFIX/tickets/NAME/PERMITS/LEASE       a holder or waiter of a semaphore with this many permits
-    PREFIX/records/NAME                     a record
-    PREFIX/base                             a token is this number plus the revision that created the holder's key
+PREFIX/locks/NAME/LEASE                 identity and metadata of a holder or waiter
+PREFIX/locks/NAME#PERMIT/LEASE          the same for the holder of a semaphore's permit
+PREFIX/tickets/NAME/PERMITS/LEASE       a holder or waiter of a semaphore with this many permits
+PREFIX/records/NAME                     a record
+PREFIX/base                             a token is this number plus the revision that created the holder's key
 """
 
 import json

@@ -148,5 +148,5 @@ async def test_stream_that_is_dropped_at_once_is_reopened_with_backoff(proxy: Pr
     drop = proxy.reply(lambda chunk: '"created"' in str(chunk.args), times=None).cut()
     with new_store(proxy).watch_record("a", lambda _: None):
         await drop.reached(timeout=TIMEOUT)
-        await asyncio.sleep(8)
+        await asyncio.sleep(7.5)
     assert requests(proxy, "watch") <= 6

@@ -144,9 +144,7 @@ async def test_renewal_overtakes_other_requests(etcd: Etcd) -> None:
             for its_hints in hints:
                 its_hints.clear()
             slow = proxy.request(lambda chunk: "request_put" in str(chunk.args), times=None).hold()
-            crowd = asyncio.gather(
-                *(store.write_record(str(n), "", expected=None, timeout=TIMEOUT) for n in range(50))
-            )
+            crowd = asyncio.gather(*(store.write_record(str(n), "", expected=None, timeout=TIMEOUT) for n in range(50)))
             await slow.reached(timeout=TIMEOUT)
             assert await store.renew(claim, timeout=TIMEOUT / 2)
             slow.remove()
