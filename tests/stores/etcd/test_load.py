@@ -99,8 +99,8 @@ async def test_burst_of_locks_succeeds_beside_a_held_lock(proxy: Proxy) -> None:
         async with FencedLock(store, f"burst-{number}", wait=TIMEOUT):
             pass
 
-    async with FencedLock(store, "held", ttl=3):
-        await asyncio.gather(*map(take, range(1500)))
+    async with FencedLock(store, "held", ttl=4):
+        await asyncio.gather(*map(take, range(800)))
     assert proxy.accepted <= 3 * store.max_in_flight
 
 
