@@ -4,6 +4,7 @@ import asyncio
 import logging
 import ssl
 import threading
+import time
 from contextlib import aclosing
 from typing import Any
 
@@ -138,4 +139,15 @@ async def test_replies_that_share_a_tls_record_all_arrive(zookeeper: ZooKeeper, 
         Proxy(zookeeper, raw=True, tls=certificates.server) as proxy,
         aclosing(ZooKeeperStore(f"127.0.0.1:{proxy.port}", tls=tls)) as store,
     ):
-        await asyncio.gather(*(store.holder("a", timeout=8) for _ in range(50)))
+        await store.holder("a", timeout=10)
+        requests = proxy.request().hold()
+        reading = asyncio.gather(*(store.holder("a", timeout=8) for _ in range(5)))
+        await requests.reached()
+        zookeeper.members[0].pause()
+        try:
+            requests.release()
+            await asyncio.sleep(0.3)
+        finally:
+            zookeeper.members[0].resume()
+        time.sleep(0.5)  # the proxy runs in this event loop, so it then receives all replies at once
+        await reading
