@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from support.commands import AIOELECT, Shell
+from support.consul import Consul
 from support.etcd import Etcd
 from support.kubernetes import Kubernetes
 from support.servers import Server
 from support.topologies import Cluster, SentinelGroup
+from support.zookeeper import ZooKeeper
 
 
 async def check_commands(shell: Shell, url: str, name: str) -> None:
@@ -44,6 +46,14 @@ async def test_inspection_reports_a_missing_sqlite_file(shell: Shell, tmp_path: 
 
 async def test_postgres(shell: Shell, postgres: str, name: str) -> None:
     await check_commands(shell, postgres, name)
+
+
+async def test_commands_work_on_zookeeper(shell: Shell, zookeeper: ZooKeeper, name: str) -> None:
+    await check_commands(shell, f"zookeeper://127.0.0.1:{zookeeper.port}", name)
+
+
+async def test_commands_work_on_consul(shell: Shell, consul: Consul, name: str) -> None:
+    await check_commands(shell, f"consul://127.0.0.1:{consul.port}", name)
 
 
 async def test_etcd(shell: Shell, etcd: Etcd, name: str) -> None:

@@ -21,7 +21,7 @@ from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 _CONNECT_TIMEOUT = 10.0  # for each server; kazoo divides the session timeout by their number
 _SESSION_TIMEOUT = 30.0
 _CLOSE_TIMEOUT = 0.5
-_MAX_REQUESTS = 128  # kazoo wakes its thread through a socket pair, and fails a request if that is full
+_MAX_REQUESTS = 128  # kazoo wakes its thread through a socket pair, which would block the event loop if it were full
 
 # kazoo logs each failed connection attempt as a warning, and the password at level DEBUG.
 _SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - a logger that no configuration reaches
