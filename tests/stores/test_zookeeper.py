@@ -110,6 +110,14 @@ async def test_other_users_get_an_error_instead_of_a_free_name(zookeeper: ZooKee
                 await request
 
 
+async def test_prefix_that_cannot_be_created_is_an_error(zookeeper: ZooKeeper, name: str) -> None:
+    owner = ZooKeeperStore(zookeeper.hosts, user="me", password="secret", prefix=name)
+    other = ZooKeeperStore(zookeeper.hosts, prefix=f"{name}/nested")
+    async with aclosing(owner), aclosing(other), FencedLock(owner, "a"):
+        with pytest.raises(StoreRejected, match="denies access"):
+            await FencedLock(other, "a").acquire()
+
+
 async def test_password_is_never_logged(zookeeper: ZooKeeper, name: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.NOTSET)
     store = ZooKeeperStore(zookeeper.hosts, user="me", password="hunter2", prefix=name)

@@ -74,14 +74,14 @@ class ZooKeeperDriver:
             transaction.set_data(f"/{key}", data, version.number)
             return transaction.commit_async()
 
-        results = await self._call(key, commit)
+        # Requests are carried out in order, so creating the folders takes no additional round trip.
+        folders = [] if entry.revision else [key[:index] for index, char in enumerate(key) if char == "/"]
+        *denied, results = await asyncio.gather(*map(self._create_folder, folders), self._call(key, commit))
         error = next((r for r in results if isinstance(r, Exception) and not isinstance(r, _NOT_ATTEMPTED)), None)
         if error is None:
             return self._decode(key, (data, results[-1]), marker)
-        if isinstance(error, exceptions.NoNodeError) and not entry.revision:
-            folder = key.rpartition("/")[0]
-            await self._call(folder, lambda kazoo: kazoo.ensure_path_async(f"/{folder}"))
-            return await self.write(entry, value)
+        if isinstance(error, exceptions.NoNodeError) and any(denied):
+            raise translate(exceptions.NoAuthError(), f"/{key}")
         if isinstance(error, _CONFLICTS):
             return None
         raise translate(error, f"/{key}")
@@ -139,6 +139,14 @@ class ZooKeeperDriver:
     def _note_change(self, key: str) -> None:
         self._changed_keys.add(key)
         self._changed.notify()
+
+    async def _create_folder(self, key: str) -> bool:
+        """Return whether the permission was denied. That may also happen if the folder exists, and is then harmless."""
+        try:
+            await self._client.call(lambda kazoo: kazoo.create_async(f"/{key}"))
+        except exceptions.KazooException as error:  # the write that follows reports any other problem
+            return isinstance(error, exceptions.NoAuthError)
+        return False
 
     async def _sync(self, key: str) -> None:
         """Make the server catch up with its leader. Otherwise the next read could be stale."""
