@@ -76,6 +76,7 @@ class ZooKeeperDriver:
 
         # Requests are carried out in order, so creating the folders takes no additional round trip.
         folders = [] if entry.revision else [key[:index] for index, char in enumerate(key) if char == "/"]
+        results: Any
         *denied, results = await asyncio.gather(*map(self._create_folder, folders), self._call(key, commit))
         error = next((r for r in results if isinstance(r, Exception) and not isinstance(r, _NOT_ATTEMPTED)), None)
         if error is None:
