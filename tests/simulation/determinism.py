@@ -6,6 +6,7 @@ The order of sets of strings is fixed separately, by PYTHONHASHSEED.
 import asyncio
 import gc
 import itertools
+import os
 import random
 import secrets
 import sys
@@ -18,6 +19,7 @@ _serial_numbers: dict[int, int] = {}  # by the address of the object
 def make_deterministic(seed: int) -> None:
     random.seed(f"jitter {seed}")
     secrets.token_bytes = random.Random(f"secrets {seed}").randbytes  # type: ignore[assignment]
+    os.getpid = lambda: 1
     gc.disable()  # the cycle collector would run finalizers at arbitrary moments
 
     # A set of ordinary objects, such as the tasks of a task group, is ordered by their memory addresses.

@@ -127,6 +127,14 @@ async def latency(cluster: Cluster, host: str) -> None:
         await _impair(cluster, Impairment(host, delay=delay), _ttls(cluster, 0.5, 4))
 
 
+async def failing_link(cluster: Cluster, host: str) -> None:
+    """The last confirmation is late, so a holder that counted from its arrival would outlast its lock."""
+    delay = _ttls(cluster, 0.25, 0.45)
+    with cluster.health.incident(host, Severity.BLOCKING, f"gets its replies after {delay:.2f} s, and is then cut off"):
+        await _impair(cluster, Impairment(host, directions=["replies"], delay=delay), _ttls(cluster, 0.5, 1.5))
+        await _impair(cluster, Impairment(host, directions=["requests"], blocked=True), _ttls(cluster, 1, 2))
+
+
 async def dead_sockets(cluster: Cluster, host: str) -> None:
     await _at_any_step(cluster, host)
     with cluster.health.incident(host, Severity.TOLERATED, "has its connections dropped silently"):
@@ -159,6 +167,11 @@ async def data_loss(cluster: Cluster, server: str) -> None:
         cluster.health.data_lost = True
         if len(cluster.servers) == 1:
             cluster.health.locks_forgotten_at = cluster.world.now
+        else:  # a quorum promises to be safe even if a majority forgets its locks at once
+            for other in cluster.servers.values():
+                if other.name != server and cluster.random.random() < 0.5:
+                    with cluster.health.incident(other.name, Severity.DISABLING, "is flushed"):
+                        other.flush()
 
 
 async def hang(cluster: Cluster, server: str) -> None:
@@ -184,6 +197,7 @@ HOST_FAULTS: list[Fault] = [
     slow_wall_clock,
     cut,
     latency,
+    failing_link,
     dead_sockets,
     resets,
 ]

@@ -41,15 +41,15 @@ def swarm(source: random.Random) -> Scenario:
 
     Small subsets reach states that a mix of everything would hide (Groce et al., "Swarm Testing", 2012).
     """
-    # A quorum takes far more CPU time, so it gets fewer seeds and only one workload.
+    # A quorum takes far more CPU time, so it gets fewer seeds and smaller deployments.
     servers = source.choices([1, 3, 5], weights=[15, 4, 1])[0]
     workloads = [name for name in WORKLOADS if servers == 1 or name not in NEED_RECORDS]
-    kinds = source.sample(faults.HOST_FAULTS + faults.SERVER_FAULTS, source.randint(1, 5))
+    kinds = source.sample(faults.HOST_FAULTS + faults.SERVER_FAULTS, source.randint(2, 5))
     wrong_clocks = source.choice([0, max(1, servers // 2)])
     return Scenario(
         workloads=source.sample(workloads, source.randint(1, 2) if servers == 1 else 1),
         disturb=partial(_random_faults, kinds, source.choice([0.3, 1, 3])),
-        hosts=source.randint(2, 4),
+        hosts=source.randint(2, 4 if servers == 1 else 3),
         servers=servers,
         ttl=source.choice([6, 15]) if servers == 1 else 6,
         latency=source.choice([0.0002, 0.002, 0.02]),

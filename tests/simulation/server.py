@@ -51,7 +51,10 @@ class Server:
         self._started_at = self.clock()
         self._scripts.clear()
         if not keep_data:
-            self.keyspace = Keyspace(self._milliseconds)
+            self.flush()
+
+    def flush(self) -> None:
+        self.keyspace = Keyspace(self._milliseconds)
 
     def execute(self, command: Sequence[bytes]) -> Reply:
         """Return the reply to a command. One that isn't simulated raises, so that it can't go unnoticed."""

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-BATCH = 20
-
 
 def simulate(*args: str, hash_seed: str = "0") -> str:
     """Run the simulator in a process of its own, and return its output."""
@@ -26,8 +24,23 @@ def simulate(*args: str, hash_seed: str = "0") -> str:
 
 
 def test_a_few_seeds_keep_all_promises() -> None:
-    simulate("2-5")
+    simulate("8-12")  # together, they have each primitive and both stores
 
 
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_seed_replays_exactly() -> None:
+    together = simulate("8-12", "--trace", hash_seed="1")
+    apart = simulate("8-9", "--trace", hash_seed="2") + simulate("10-12", "--trace", hash_seed="3")
+    for one, other in zip(together.splitlines(), apart.splitlines(), strict=True):
+        assert one == other
+
+
+@pytest.mark.full
+def test_partitions_are_served_while_an_instance_keeps_crashing() -> None:
+    simulate("1-3", "--scenario", "bad-deploy")
+
+
+@pytest.mark.full
 def test_tokens_rise_although_one_server_of_a_quorum_is_ahead() -> None:
-    simulate("1", "--scenario", "fast-clock")
+    simulate("1-3", "--scenario", "fast-clock")

@@ -8,6 +8,7 @@ from functools import partial
 from aioelect import (
     Elector,
     FencedLock,
+    Lease,
     LeaseLost,
     NotAcquired,
     Partitions,
@@ -62,18 +63,17 @@ async def _clean_up(instance: Instance, term: Term) -> None:
         raise
 
 
-def _hold_time(instance: Instance) -> float:
-    """Most terms are short, and some need renewals."""
-    return instance.random.choices([0.0, 0.05, 0.2, 1.2], weights=[2, 4, 3, 1])[0]
-
-
 async def _contend(instance: Instance, name: str, permits: int) -> None:
     store, options, fairness = instance.store, instance.options, instance.checker.fairness
     wait = instance.random.choice([None, None, None, 0, instance.ttl / 2])
-    if permits == 1:
-        lock: FencedLock | Semaphore = FencedLock(store, name, wait=wait, **options)
-    else:
+    ttls = instance.random.choices([0.0, 0.05, 0.2, 1.2], weights=[2, 4, 3, 1])[0]  # the longest needs renewals
+    lock: FencedLock | Lease | Semaphore
+    if permits > 1:
         lock = Semaphore(store, name, permits=permits, wait=wait, **options)
+    elif ttls == 0.05:
+        lock = Lease(store, name, wait=wait, **options)
+    else:
+        lock = FencedLock(store, name, wait=wait, **options)
     expected = (LeaseLost,) if wait is None else (LeaseLost, NotAcquired, StoreUnavailable)
     with suppress(*expected):
         async with AsyncExitStack() as stack:
@@ -81,8 +81,8 @@ async def _contend(instance: Instance, name: str, permits: int) -> None:
                 term = await stack.enter_async_context(lock)
             if isinstance(store, RedisStore):  # a quorum has no queue
                 fairness.note_grant(instance.process, name, permits)
-            await work(instance, term, _hold_time(instance))
-    await instance.sleep(0, 0.2)
+            await work(instance, term, ttls)
+    await instance.sleep(0, 0.2 if isinstance(store, RedisStore) else 1)
 
 
 async def lock(instance: Instance) -> None:
