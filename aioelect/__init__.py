@@ -17,12 +17,13 @@ from aioelect.errors import (
     NotAcquired,
     NotHeld,
     StaleToken,
+    StillRunning,
     StoreError,
     StoreRejected,
     StoreUnavailable,
     UsageError,
 )
-from aioelect.scheduler import Cron, Daily, Interval, Run, Scheduler
+from aioelect.scheduler import Cron, Daily, Interval, Jobs, Run, Scheduler
 
 __version__ = "0.2.0"
 
@@ -34,6 +35,7 @@ __all__ = [
     "Elector",
     "FencedLock",
     "Interval",
+    "Jobs",
     "Leader",
     "LeaderChanged",
     "Lease",
@@ -46,6 +48,7 @@ __all__ = [
     "Scheduler",
     "Semaphore",
     "StaleToken",
+    "StillRunning",
     "StoreError",
     "StoreRejected",
     "StoreUnavailable",

@@ -105,7 +105,7 @@ class Term(Protocol):
         """
 
     async def to_thread(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
-        """Run `function(*args)` in a new thread, and return its result. The lock is not released while it runs.
+        """Run `function(*args)` in a worker thread, and return its result. The lock is not released while it runs.
 
         A thread can't be cancelled, so a cancellation is raised only when the function has returned. A long function
         should look at `stopping`, and call `check()` before it writes.

@@ -12,6 +12,7 @@ __all__ = [
     "NotAcquired",
     "NotHeld",
     "StaleToken",
+    "StillRunning",
     "StoreError",
     "StoreRejected",
     "StoreUnavailable",
@@ -71,6 +72,18 @@ class LeaseLost(AioelectError):
 
 class NotHeld(AioelectError):
     """You have released the lock, or stopped the elector."""
+
+
+class StillRunning(AioelectError):
+    """A job's run was cancelled, but has not ended in time.
+
+    Attributes:
+        identity: the instance that is running it.
+    """
+
+    def __init__(self, message: str, *, name: str | None = None, identity: str | None = None):
+        super().__init__(message, name=name, reason="timeout")
+        self.identity = identity
 
 
 class StaleToken(AioelectError):

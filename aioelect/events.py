@@ -25,6 +25,7 @@ __all__ = [
     "Event",
     "JobEnded",
     "JobScheduled",
+    "JobUnscheduled",
     "Listener",
     "Lost",
     "Renewed",
@@ -35,7 +36,7 @@ __all__ = [
 
 Kind = Literal["lock", "semaphore", "election", "partition", "job"]
 EndReason = Literal["released"] | LossReason
-Outcome = Literal["succeeded", "failed", "timed out", "interrupted", "crashed"]
+Outcome = Literal["succeeded", "failed", "timed out", "interrupted", "crashed", "cancelled", "missed"]
 Request = Literal["acquire", "renew", "release", "holder", "record"]
 
 
@@ -138,12 +139,21 @@ class CampaignChanged(Event):
 
 @dataclass(frozen=True, slots=True)
 class JobScheduled(Event):
-    """This instance has learned when a job is due next, or when it last succeeded on any instance."""
+    """This instance follows a job, and has learned of a change. A job has two such instances, if two are running."""
 
     scheduler: str
     job: str
     next_run: datetime
     last_success: datetime | None
+    paused: bool
+
+
+@dataclass(frozen=True, slots=True)
+class JobUnscheduled(Event):
+    """This instance no longer follows a job: others have taken it over, it was removed, or the scheduler stopped."""
+
+    scheduler: str
+    job: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,9 +161,9 @@ class JobEnded(Event):
     """An attempt at a job's run has ended, and this instance has recorded that.
 
     Attributes:
-        outcome: "succeeded", "failed", "timed out", "interrupted" by a shutdown, or "crashed": its instance died or
-            lost the lock, and the next holder reports it.
-        duration: seconds. None after a crash.
+        outcome: "succeeded", "failed", "timed out", "cancelled" on request, "interrupted" by a shutdown, "missed"
+            because of `misfire_grace`, or "crashed": its instance died or lost the lock, as the next holder reports.
+        duration: seconds. None for a crashed or missed run.
         final: False if the run gets another attempt.
     """
 

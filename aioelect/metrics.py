@@ -27,7 +27,7 @@ _BUCKETS = (0.001, 0.005, 0.025, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 60, 300, 900, 
 _SHARED_LABELS = {"lock": "_locks", "semaphore": "_semaphores", "job": "_jobs"}
 _MAX_LABELS = 500
 _END_REASONS = ("released", "expired", "taken", "overrun")
-_RUN_OUTCOMES = ("succeeded", "failed", "timed out", "crashed")
+_RUN_OUTCOMES = ("succeeded", "failed", "timed out", "crashed", "cancelled", "missed")
 
 
 class Metrics:

@@ -88,12 +88,12 @@ class Campaign:
                     pause = timing.resign_pause(ttl)
         return None
 
-    async def win(self, *, after: float = 0.0, wait: float | None = None) -> LockTerm | None:
-        """Pause, then wait for a term. Return None if the campaign is stopped first. For `wait`, see `acquire()`."""
+    async def win(self, *, after: float = 0.0) -> LockTerm | None:
+        """Pause, then wait for a term. Return None if the campaign is stopped first."""
         term = None
         if not self.stopped:
             with self._interrupter.interruptible():
-                term = await self._acquire(after, wait)
+                term = await self._acquire(after)
         if term and self.stopped:
             await term.end()
             return None
@@ -121,14 +121,12 @@ class Campaign:
             self.term = None
             self.changed.notify()
 
-    async def _acquire(self, pause: float, wait: float | None) -> LockTerm:
+    async def _acquire(self, pause: float) -> LockTerm:
         while True:
             await anyio.sleep(pause)  # anyio loads its backend at first use, which must not delay a handover
             try:
-                return await acquire(self._settings, wait, self._retry)
+                return await acquire(self._settings, None, self._retry)
             except StoreUnavailable as error:
-                if wait is not None:
-                    raise
                 self._retry.failed(error)  # our token source has failed, and that of another instance may work
                 self._note_failure()
                 pause = timing.resign_pause(self._settings.ttl)

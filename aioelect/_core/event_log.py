@@ -40,6 +40,9 @@ def log_event(event: events.Event, source: object) -> None:
             logger.error("%s: the work is still running a ttl after it was cancelled", name)
         case events.JobEnded(outcome="succeeded"):
             logger.info("%s: the run due at %s succeeded in %.3f s", name, event.due, event.duration)
+        case events.JobEnded(outcome="cancelled" | "missed"):
+            message = "%s: the run due at %s was %s"
+            log_throttled(source, event.outcome, logging.WARNING, message, name, event.due, event.outcome)
         case events.JobEnded():
             level, then = (logging.ERROR, "giving up") if event.final else (logging.WARNING, "will try again")
             message = "%s: attempt %d of the run due at %s: %s, %s"

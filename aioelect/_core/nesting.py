@@ -32,6 +32,11 @@ def enclosing_lock_is_lost() -> bool:
     return any(scope.held and not scope.held[1].is_valid for scope in _scopes.get())
 
 
+def works_under(term: Term) -> bool:
+    """Return whether the current task is work of this term, or was started by such work."""
+    return any(scope.held and scope.held[1] is term for scope in _scopes.get())
+
+
 def detect_deadlock(settings: Settings) -> asyncio.TimerHandle | None:
     """Check a task that is about to wait for a name without a time limit.
 

@@ -73,14 +73,7 @@ class Service:
         Raises:
             UsageError: it was called outside the event loop.
         """
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
-            loop = None
-        if loop is None or (self.is_running and loop is not self._loop):
-            message = "stop() was called outside its event loop: pass it to loop.call_soon_threadsafe()"
-            raise UsageError(message, name=self._settings.name, reason="loop")
-        self._stopped_in = loop
+        self._stopped_in = self._check_loop("stop() can be called only")
         if self._activity and self.is_running:
             self._activity.drain()
 
@@ -118,6 +111,16 @@ class Service:
         stack = AsyncExitStack()
         stack.push_async_exit(lambda _type, error, _traceback: self._stop_and_wait(error))
         return stack
+
+    def _check_loop(self, what: str) -> asyncio.AbstractEventLoop:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            loop = None
+        if loop is None or (self.is_running and loop is not self._loop):
+            message = f"{what} in the event loop of {self._settings.name!r}: use loop.call_soon_threadsafe()"
+            raise UsageError(message, name=self._settings.name, reason="loop")
+        return loop
 
     def _terms(self) -> Sequence[LockTerm]:
         return self._activity.terms() if self._activity else ()

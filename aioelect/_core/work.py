@@ -2,11 +2,13 @@
 
 import asyncio
 import contextvars
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 import anyio
 from anyio.abc import TaskGroup
@@ -32,6 +34,10 @@ class _ThisThread(threading.local):
 
 
 _this_thread = _ThisThread()
+
+# Not the loop's own executor: if that is full, work would start late, and our DNS lookups would wait for it. Threads
+# are reused, since Django and others keep a database connection for each thread that has used one.
+_executors: WeakKeyDictionary[asyncio.AbstractEventLoop, ThreadPoolExecutor] = WeakKeyDictionary()
 
 
 def thread_is_cancelled() -> bool:
@@ -171,12 +177,11 @@ class Work:
     # Threads
 
     async def run_in_thread(self, function: Callable[[], T]) -> T:
-        """Run a function in a new thread. A cancellation is raised only when the function has returned."""
-        # Not in the loop's executor: if that is full, this would start late, and our DNS lookups would wait for it.
-        executor, cancelled = ThreadPoolExecutor(1, "aioelect"), threading.Event()
-        context = contextvars.copy_context()
-        thread = asyncio.get_running_loop().run_in_executor(executor, context.run, _call, function, cancelled)
-        executor.shutdown(wait=False)
+        """Run a function in a thread. A cancellation is raised only when the function has returned."""
+        loop, context, cancelled = asyncio.get_running_loop(), contextvars.copy_context(), threading.Event()
+        if loop not in _executors:
+            _executors[loop] = ThreadPoolExecutor(sys.maxsize, "aioelect")
+        thread = loop.run_in_executor(_executors[loop], context.run, _call, function, cancelled)
         self._threads += 1
         thread.add_done_callback(self._on_thread_done)
         await join(thread, on_cancel=cancelled.set)

@@ -25,7 +25,7 @@ from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._group.roster import Member, Roster
 from aioelect._util import clock
-from aioelect.errors import NotAcquired, StoreError
+from aioelect.errors import LeaseLost, NotAcquired, StoreError
 
 _PROBATION = 2 / 3  # of a ttl, so a healthy newcomer is proven before the slot of a crashed one has expired
 _CUT_OFF_AFTER = 1 / 2  # of a ttl
@@ -100,9 +100,13 @@ class Membership:
 
     async def _step(self) -> float:
         try:
-            if self._term is None or self._term.stopping:
+            term = self._term if self._term and not self._term.stopping else None
+            if term is None:
                 await self._acquire_slot()
-            roster = await self._attend()
+            roster, joined = await self._attend()
+            if joined and term:  # we were taken for dead, and if the store has lost our slot, that would happen again
+                with suppress(LeaseLost):
+                    await term.renew()
             pause = min(await self._check_successor(roster), self._settings.ttl)
         except StoreError:
             # A member that can renew its slot but can't follow the roster would be given work that it never sees.
@@ -128,8 +132,8 @@ class Membership:
                 self._proven_at = clock.now() + _PROBATION * self._settings.ttl
                 return
 
-    async def _attend(self) -> Roster:
-        """Make sure that we are in the roster, and act on it."""
+    async def _attend(self) -> tuple[Roster, bool]:
+        """Make sure that we are in the roster, and act on it. Also return whether we were missing."""
         joined = False
 
         def attend(roster: Roster) -> None:
@@ -143,7 +147,7 @@ class Membership:
 
         roster = await self._update(attend)
         self._on_roster(roster, joined or self.error is not None)  # the reply to an earlier write may have been lost
-        return roster
+        return roster, joined
 
     async def _check_successor(self, roster: Roster) -> float:
         """Remove the next member if it is dead. Return the seconds until the next check."""

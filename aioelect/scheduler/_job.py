@@ -1,51 +1,49 @@
-"""A job, and one call of its function."""
+"""A job's definition, and the argument of its function."""
 
-import asyncio
+import hashlib
 import inspect
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Generic, TypeVar
 
-from aioelect._core.term import LockTerm
 from aioelect._protocols import Term
-from aioelect._util import clock, validation
-from aioelect._util.tasks import current_task, join
-from aioelect.errors import AioelectError
-from aioelect.events import Outcome
+from aioelect._util import validation
 from aioelect.scheduler._schedules import Schedule
 
+if TYPE_CHECKING:  # before Python 3.13, only type checkers know defaults
+    import typing_extensions
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    """What a job's function is called with.
+    State_co = typing_extensions.TypeVar("State_co", covariant=True, default=object)
+else:
+    State_co = TypeVar("State_co", covariant=True)
+
+_RUN_ANNOTATION = re.compile(r"\bRun\b")
+
+
+@dataclass(frozen=True)
+class Run(Generic[State_co]):
+    """What a job's function is called with. Annotate it as `Run[AppState]` to give `state` a type.
 
     Attributes:
-        due: when the run was due or requested, in the schedule's time zone. It is the same in every attempt, so its
-            `timestamp()` makes a good idempotency key.
+        due: when the run was due or requested, in the schedule's time zone, without any jitter. It is the same in every
+            attempt, so its `timestamp()` makes a good idempotency key.
         attempt: counts from 1, across all instances.
         term: this attempt's hold on the job's lock, with its fencing token.
+        state: what this instance has passed to its `Scheduler` as `state`.
     """
 
     due: datetime
     attempt: int
     term: Term
-
-
-class Result(NamedTuple):
-    """How an attempt has ended."""
-
-    outcome: Outcome
-    duration: float | None
-    error: BaseException | None
+    state: State_co
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The checked arguments of `Scheduler.job()`. Durations are seconds."""
+    """The validated arguments of `Jobs.add()`. Durations are seconds."""
 
-    scheduler: str
     name: str
     function: Callable[..., object]
     takes_run: bool
@@ -54,61 +52,17 @@ class Job:
     retries: int
     retry_pause: float
     timeout: float | None
+    jitter: float
+    misfire_grace: float | None
 
-    async def call(self, term: LockTerm, due: datetime, attempt: int) -> Result:
-        """Run the function as work of the term, and wait until it has ended."""
-        run = Run(due.astimezone(self.schedule.tz), attempt, term)
-        call = _Call(partial(self.function, run) if self.takes_run else self.function)
-        began = clock.now()
-        task = term.start_task(partial(call.run, term))
-        timed_out = False
-        try:
-            await asyncio.wait({task}, timeout=self.timeout)
-            if timed_out := not task.done():
-                term.abort()
-        except asyncio.CancelledError:  # a shutdown is cancelling all tasks, but the outcome has to be recorded
-            current_task().uncancel()
-            term.abort()
-        await join(task)
-
-        duration = clock.now() - began
-        if timed_out:
-            return Result("timed out", duration, TimeoutError(f"the job took longer than {self.timeout:g} s"))
-        if term.error:  # of a task that the job has started
-            return Result("failed", duration, term.error)
-        if call.returned:
-            return Result("succeeded", duration, None)
-        if term.stopping:
-            return Result("interrupted", duration, call.error)
-        return Result("failed", duration, call.error or AioelectError("the job was cancelled, but not by aioelect"))
-
-
-class _Call:
-    """Notes how a function has ended. Its task can't tell: that may be cancelled while a thread finishes the job."""
-
-    def __init__(self, function: Callable[[], object]) -> None:
-        self.returned = False
-        self.error: BaseException | None = None
-        self._function = function
-
-    async def run(self, term: LockTerm) -> None:
-        try:
-            is_async = inspect.iscoroutinefunction(self._function)
-            result = self._function() if is_async else await term.to_thread(self._run_sync)
-            if inspect.isawaitable(result):  # a lambda may return a coroutine, too
-                await result
-            self.returned = True
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - recorded and logged; the other jobs go on
-            self.error = error
-
-    def _run_sync(self) -> object:
-        result = self._function()
-        self.returned = not inspect.isawaitable(result)
-        return result
+    def delay(self, scheduler: str) -> float:
+        """Return the job's share of its jitter. It depends only on the names, so all instances agree."""
+        digest = hashlib.blake2b(f"{scheduler}:{self.name}".encode(), digest_size=4).digest()
+        return round(self.jitter * int.from_bytes(digest) / 2**32, 3)
 
 
 def takes_run(function: Callable[..., object]) -> bool:
-    """Return whether a function wants a `Run`. Refuse one that can't be a job."""
+    """Return whether a function wants a `Run`. Raise ConfigurationError if it can't be a job."""
     validation.function("function", function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise validation.invalid_argument("function", function, "a function without `yield`")
@@ -121,8 +75,10 @@ def takes_run(function: Callable[..., object]) -> bool:
             return False
         return True
 
-    if accepts():  # `def purge(days=30)` keeps its default
-        return next(iter(signature.parameters), None) == "run" and accepts(None)
-    if not accepts(None):
-        raise validation.invalid_argument("function", function, "a function that takes a Run, or no argument")
-    return True
+    first = next(iter(signature.parameters.values()), None)
+    if first and (first.name == "run" or _RUN_ANNOTATION.search(str(first.annotation))) and accepts(None):
+        return True
+    if not accepts():
+        expected = "a function without required parameters, except one that is named `run` or annotated as `Run`"
+        raise validation.invalid_argument("function", function, f"{expected}; use run.state or partial() for others")
+    return False

@@ -1,112 +1,144 @@
 """What the store knows about a job: one JSON record, changed only by compare-and-set. Its times are in UTC."""
 
 import json
-from dataclasses import asdict, dataclass, fields
-from datetime import UTC, datetime
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from dataclasses import MISSING, dataclass, field, fields
+from datetime import UTC, datetime, timedelta
+from types import UnionType
+from typing import Any, TypeVar, get_args, get_origin
 
 from aioelect._util import validation
 from aioelect.errors import StoreRejected
-from aioelect.events import Outcome
-
-T = TypeVar("T", "Record", "Attempt", "LastRun")
+from aioelect.scheduler._jobs import check_job_name
 
 
-@dataclass(frozen=True, slots=True)
-class LastRun:
-    """How a job's latest finished run went. Times are in UTC.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Part:
+    unknown: dict[str, object] = field(default_factory=dict)  # the fields of other versions, which are kept
 
-    Attributes:
-        due: when the run was due.
-        started: when its last attempt began.
-        duration: the seconds that this attempt took. None after a crash.
-        outcome: "succeeded", "failed", "timed out" or "crashed".
-        error: the type and text of the exception, or what else went wrong.
-        attempts: how many attempts the run had.
-        identity: the instance that made the last one.
-    """
 
-    due: datetime
-    started: datetime
-    duration: float | None
-    outcome: Outcome
-    error: str | None
-    attempts: int
-    identity: str
+T = TypeVar("T", bound=_Part)
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class Attempt(_Part):
     """The latest attempt at an unfinished run. It is written before the job starts, so a crash leaves it behind."""
 
     due: datetime
     started: datetime
     identity: str
     token: int | None
+    run_id: str = ""  # the same in all attempts of a run; a due time can be repeated on request
     number: int = 1
     failures: int = 0
     crashes: int = 0
     retry_at: datetime | None = None  # set when the attempt has ended
     error: str | None = None  # of the latest attempt that had one
+    cancelled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class Proposal(_Part):
+    """A schedule that waits to come into force, and the first member that has had it."""
+
+    schedule: str
+    since: datetime
+    member: str
+
+
+@dataclass(frozen=True, slots=True)
+class Record(_Part):
     """The state of a job."""
 
     created: datetime
-    cursor: datetime  # runs up to this time have begun, or were skipped
-    schedule: str  # this and `next_due` are for readers that don't have the job's code
+    cursor: datetime  # scheduled runs up to this time have begun, or were skipped
+    schedule: str  # the one in force
     next_due: datetime
+    jitter: float = 0.0
+    paused: bool = False
     requested: datetime | None = None
+    repeats: tuple[datetime, ...] = ()  # due times that were requested
     attempt: Attempt | None = None
-    last_run: LastRun | None = None
+    history: str = ""
     last_success: datetime | None = None
+    candidates: tuple[str, ...] = ()  # the two members that follow the job, in order of rank
+    failed_on: str | None = None  # the member that made the latest failed attempt
+    proposal: Proposal | None = None
+    generation: str | None = None  # changes with each `forget()`
 
     @property
     def running(self) -> Attempt | None:
         """The attempt that has begun and not ended. Its instance may be dead."""
         return self.attempt if self.attempt and self.attempt.retry_at is None else None
 
-    def next_start(self, next_due: datetime) -> datetime:
-        """Return when the next attempt should start: a retry, a requested run, or else the scheduled one."""
+    @property
+    def next_start(self) -> datetime:
+        """When the next attempt should start: a retry, a requested run, or else the scheduled one."""
         retry_at = self.attempt.retry_at if self.attempt else None
-        return retry_at or self.requested or next_due
+        requested = self.requested or min(self.repeats, default=None)
+        return retry_at or requested or self.next_due + timedelta(seconds=self.jitter)
+
+
+@dataclass(frozen=True, slots=True)
+class Forgotten(_Part):
+    """What `forget()` leaves. Unlike a missing record, it must not be restored from memory."""
+
+    forgotten: str
 
 
 def record_name(scheduler: str, job: str) -> str:
     """Return the name of a job's record, which is also that of its lock."""
-    if ":" in validation.name("name", job):
-        raise validation.invalid_argument("name", job, "a job's name without a colon")
-    return validation.name("name", f"job:{scheduler}:{job}")
+    return validation.name("name", f"job:{scheduler}:{check_job_name(job)}")
 
 
-def encode(record: Record) -> str:
+def encode(record: Record | Forgotten) -> str:
     """Return a record as the store keeps it."""
-    return json.dumps(asdict(record), default=datetime.isoformat, separators=(",", ":"))
+    return json.dumps(record, default=_dump, separators=(",", ":"))
 
 
-def decode(name: str, text: str) -> Record:
+def decode(name: str, text: str | None) -> Record | Forgotten | None:
     """Return the record, or raise StoreRejected if it is damaged."""
+    if text is None:
+        return None
     try:
-        return _load(Record, json.loads(text))
-    except (ValueError, OverflowError) as error:
-        message = f"the record {name!r} is damaged ({error}): delete it from the store, or rename the job"
-        raise StoreRejected(message, name=name, reason="damaged record") from None
+        data = json.loads(text)
+        return _load(Forgotten, data) if "forgotten" in data else _load(Record, data)
+    except (ValueError, TypeError, OverflowError) as error:
+        raise damaged(name, error) from None
+
+
+def damaged(name: str, error: Exception) -> StoreRejected:
+    """Return the error for a record that can't be parsed."""
+    message = f"the record {name!r} is damaged ({error}): reset the job with scheduler.forget()"
+    return StoreRejected(message, name=name, reason="damaged record")
+
+
+def _dump(value: datetime | _Part) -> object:
+    if isinstance(value, datetime):
+        return value.isoformat()
+    known = {each.name: getattr(value, each.name) for each in fields(value)}
+    return known.pop("unknown") | known
 
 
 def _load(cls: type[T], data: object) -> T:
     """Build a dataclass from JSON, checking each field against its annotation."""
     if not isinstance(data, dict):
-        raise ValueError("not a JSON object")  # noqa: TRY004 - as json.loads does for bad input
+        raise TypeError(f"{cls.__name__} is not a JSON object")
     values: dict[str, Any] = {}
-    for field in fields(cls):
-        value, allowed = data.get(field.name), get_args(field.type) or (field.type,)
-        if datetime in allowed and isinstance(value, str):
-            value = datetime.fromisoformat(value).astimezone(UTC)
-        elif allowed[0] in (Attempt, LastRun) and value is not None:
-            value = _load(allowed[0], value)
-        if (value if get_origin(field.type) is Literal else type(value)) not in allowed:
-            raise ValueError(f"bad {field.name}")
-        values[field.name] = value
-    return cls(**values)
+    for each in fields(cls):
+        if each.name != "unknown" and (each.name in data or each.default is MISSING):
+            values[each.name] = _load_value(each.name, each.type, data.pop(each.name, None))
+    return cls(**values, unknown=data)
+
+
+def _load_value(name: str, kind: Any, value: object) -> object:
+    if isinstance(kind, UnionType):  # always `X | None`
+        return None if value is None else _load_value(name, get_args(kind)[0], value)
+    if type(value) is kind or (kind is float and type(value) is int):
+        return value
+    if kind is datetime and isinstance(value, str):
+        return datetime.fromisoformat(value).astimezone(UTC)
+    if get_origin(kind) is tuple and isinstance(value, list):
+        return tuple(_load_value(name, get_args(kind)[0], item) for item in value)
+    if kind in (Attempt, Proposal):
+        return _load(kind, value)
+    raise TypeError(f"invalid {name}")

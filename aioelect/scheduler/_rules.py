@@ -1,62 +1,67 @@
-"""How a job's record changes. There is no I/O here."""
+"""How a job's record changes with its runs. There is no I/O here."""
 
+import math
+import secrets
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from aioelect.scheduler._job import Job, Result
-from aioelect.scheduler._record import Attempt, LastRun, Record
+from aioelect.events import Outcome
+from aioelect.scheduler import _history
+from aioelect.scheduler._call import Result
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._record import Attempt, Forgotten, Record
 from aioelect.scheduler._schedules import latest
 
 _REPEATS_AFTER_CRASHES = 3  # the job itself may be what kills its process
 _SUSPECT_AFTER_CRASHES = 2
 _MAX_DOUBLINGS = 6
-_MAX_ERROR_LENGTH = 500
+_MAX_ERROR_LENGTH = 300
+_MAX_SKEW = 60.0  # seconds between the clocks of two instances
 
 
-def adopt(job: Job, record: Record | None, now: datetime) -> Record:
-    """Return the record under this instance's schedule. A new schedule counts from now; an overdue run is kept."""
-    if record is None:
-        return Record(now, now, str(job.schedule), job.schedule.after(now))
-    if record.schedule == str(job.schedule):
-        return record
-    overdue = record.next_due if record.next_due <= now else None
-    return replace(_advance(job, record, now), requested=overdue or record.requested)
+def create(job: Job, since: datetime, previous: Forgotten | None) -> Record:
+    """Return the record of a new job, whose runs count from `since`."""
+    generation = previous.forgotten if previous else None
+    return Record(since, since, str(job.schedule), job.schedule.after(since), generation=generation)
 
 
-def reclaim(job: Job, record: Record, now: datetime) -> Record:
-    """Return the record under our schedule, if it waits for a run that only another schedule has.
-
-    An old instance may be the last to write during a deploy, and the next to start would take that run for a missed
-    one. The cursor stays, so the run still happens if the old instance is alive.
-    """
-    if record.next_due <= now < job.schedule.after(record.cursor):
-        return _advance(job, record, record.cursor)
-    return record
+def adopt(job: Job, record: Record, since: datetime, now: datetime) -> Record:
+    """Put the job's schedule into force, counting from `since`. The first overdue run of the old schedule is kept."""
+    cursor = since if job.catch_up else max(since, record.cursor)
+    overdue, repeats = record.next_due, record.repeats
+    if overdue <= now and job.schedule.after(max(cursor, overdue - timedelta.resolution)) != overdue:
+        repeats += (overdue,)
+    return _move_cursor(job, replace(record, schedule=str(job.schedule), repeats=repeats, proposal=None), cursor)
 
 
 def restore(job: Job, stored: Record | None, remembered: Record) -> Record:
     """Return the stored record, with what we remember if the store has lost it."""
     if stored is None:
         return remembered
-    if stored.created <= remembered.created:
+    if stored.created <= remembered.created or stored.generation not in (None, remembered.generation):
         return stored
-    # An instance that started after the loss has made a new record, which skips the runs of the outage.
-    if not (stored.attempt or stored.last_run):
+    # An instance that didn't know the job's state has created a new record, which skips the runs of the outage.
+    if not (stored.attempt or stored.history):
         return replace(remembered, requested=stored.requested or remembered.requested)
-    if not job.catch_up:
+    if not job.catch_up or stored.schedule != remembered.schedule:
         return stored
-    # It has begun later runs, too. Repeating those is better than missing the earlier ones.
+    # It has begun later runs, too. Go back for the earlier ones.
     cursor = remembered.attempt.due - timedelta.resolution if remembered.attempt else remembered.cursor
-    return replace(stored, created=remembered.created, cursor=min(cursor, remembered.cursor))
+    return _move_cursor(job, replace(stored, created=remembered.created), min(cursor, remembered.cursor))
 
 
-def seconds_until_due(job: Job, record: Record, now: datetime) -> float:
-    """Return how long there is no reason to take the lock."""
+def seconds_until_due(record: Record, now: datetime, lag: float) -> float:
+    """Return how long there is no reason to take the lock, for an instance that lets others go first for `lag`."""
     if record.running:  # only by getting its lock do we learn that an attempt has crashed
-        return 0.0
-    if record.requested and not record.attempt:  # whatever the requester's clock said
-        return 0.0
-    return (record.next_start(job.schedule.after(record.cursor)) - now).total_seconds()
+        start = record.running.started
+    elif record.paused:
+        return math.inf
+    else:
+        start = record.next_start
+    seconds = (start - now).total_seconds()
+    is_scheduled = not record.running and (record.attempt or not (record.requested or record.repeats))
+    # Other times come from another machine's clock, and mean "at once" whatever ours says.
+    return seconds + lag if is_scheduled or lag else min(seconds, 0.0)
 
 
 def is_suspect(record: Record) -> bool:
@@ -64,23 +69,45 @@ def is_suspect(record: Record) -> bool:
     return record.attempt is not None and record.attempt.crashes >= _SUSPECT_AFTER_CRASHES
 
 
+def clock_problem(record: Record, now: datetime) -> str | None:
+    """Describe the problem if an instance with a fast clock has moved the job far into the future."""
+    if (record.cursor - now).total_seconds() <= _MAX_SKEW:
+        return None
+    return (
+        f"its runs are recorded up to {record.cursor:%Y-%m-%d %H:%M:%S} UTC, so none will start before then: check the "
+        "clocks of all instances, and reset the job with scheduler.forget()"
+    )
+
+
 def begin(job: Job, record: Record, now: datetime, identity: str, token: int | None) -> Record:
-    """Return the record with the attempt that is due."""
+    """Return the record with the attempt that is due, or without one if that run is recorded as missed."""
     if last := record.attempt:
         attempt = replace(last, started=now, identity=identity, token=token, number=last.number + 1, retry_at=None)
         return replace(record, attempt=attempt)
+    first_attempt = Attempt(now, now, identity, token, secrets.token_hex(4))
     if record.requested:
-        return replace(record, attempt=Attempt(record.requested, now, identity, token), requested=None)
-    due = job.schedule.after(record.cursor) if job.catch_up else latest(job.schedule, now)
-    return replace(_advance(job, record, due), attempt=Attempt(due, now, identity, token))
+        return replace(record, attempt=replace(first_attempt, due=record.requested), requested=None)
+    if record.repeats:
+        return replace(record, attempt=replace(first_attempt, due=record.repeats[0]), repeats=record.repeats[1:])
+    unjittered_now = now - timedelta(seconds=record.jitter)
+    due = record.next_due if job.catch_up else latest(job.schedule, unjittered_now)
+    record = _move_cursor(job, replace(record, attempt=replace(first_attempt, due=due)), max(record.cursor, due))
+    if job.misfire_grace is not None and (late := (unjittered_now - due).total_seconds()) > job.misfire_grace:
+        error = f"it would have started {late:.0f} s late, and misfire_grace is {job.misfire_grace:g} s"
+        return finish(record, replace(first_attempt, due=due, number=0), "missed", None, error)
+    return record
 
 
-def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
+def end(job: Job, record: Record, now: datetime, result: Result, member: str) -> Record:
     """Return the record after its running attempt has ended: with a time for the next one, or with the run finished."""
     attempt = record.running
     assert attempt is not None
+    if attempt.cancelled and result.outcome != "succeeded":
+        return finish(record, attempt, "cancelled", result.duration, None)
     error = None if result.error is None else _describe(result.error)[:_MAX_ERROR_LENGTH]
     attempt = replace(attempt, error=error or attempt.error)
+    if result.outcome in ("failed", "timed out"):
+        record = replace(record, failed_on=member)
     match result.outcome:
         case "interrupted":
             return replace(record, attempt=replace(attempt, retry_at=now))
@@ -91,10 +118,23 @@ def end(job: Job, record: Record, now: datetime, result: Result) -> Record:
             return replace(record, attempt=replace(attempt, retry_at=now + pause, failures=attempt.failures + 1))
         case "succeeded":
             record = replace(record, last_success=now)
-    run = LastRun(
-        attempt.due, attempt.started, result.duration, result.outcome, error, attempt.number, attempt.identity
-    )
-    return replace(record, attempt=None, last_run=run)
+    return finish(record, attempt, result.outcome, result.duration, error)
+
+
+def cancel(record: Record, run_id: str) -> Record:
+    """Return the record with this run cancelled. A running attempt is only marked, and its instance ends it."""
+    attempt = record.attempt
+    if attempt is None or attempt.run_id != run_id:
+        return record
+    if record.running:
+        return replace(record, attempt=replace(attempt, cancelled=True))
+    return finish(record, attempt, "cancelled", None, attempt.error)
+
+
+def finish(record: Record, attempt: Attempt, outcome: Outcome, duration: float | None, error: str | None) -> Record:
+    """Return the record with the attempt's run moved into the history."""
+    run = _history.FinishedRun(attempt.due, attempt.started, duration, outcome, error, attempt.number, attempt.identity)
+    return replace(record, attempt=None, history=_history.prepend(record.history, run))
 
 
 def _describe(error: BaseException) -> str:
@@ -103,6 +143,9 @@ def _describe(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-def _advance(job: Job, record: Record, to: datetime) -> Record:
-    cursor = max(record.cursor, to)
-    return replace(record, cursor=cursor, schedule=str(job.schedule), next_due=job.schedule.after(cursor))
+def _move_cursor(job: Job, record: Record, cursor: datetime) -> Record:
+    """A cursor that has moved backwards may meet runs that have already happened, so those are skipped."""
+    next_due = job.schedule.after(cursor)
+    while _history.contains(record.history, next_due) or (record.attempt and record.attempt.due == next_due):
+        next_due = job.schedule.after(next_due)
+    return replace(record, cursor=cursor, next_due=next_due)

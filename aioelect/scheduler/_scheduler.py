@@ -1,74 +1,48 @@
-"""`Scheduler`: adding jobs, running them, and reading their status."""
+"""`Scheduler`: the public class. Read `_assignment.py`, `_worker.py` and `_attempt.py` to see how a job gets run."""
 
-import asyncio
-import inspect
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Literal, Self, TypeVar
+from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
-from aioelect._core import timing
-from aioelect._core.records import Records, record_store
 from aioelect._core.service import Service
 from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
-from aioelect.errors import ConfigurationError, StoreRejected
 from aioelect.events import Listener
-from aioelect.scheduler._index import Index
-from aioelect.scheduler._job import Job, Run, takes_run
-from aioelect.scheduler._record import LastRun, decode, encode, record_name
-from aioelect.scheduler._rules import adopt
-from aioelect.scheduler._schedules import Schedule, as_schedule, utc_now
-from aioelect.scheduler._workers import WorkerGroup
-
-F = TypeVar("F", bound=Callable[[Run], object] | Callable[[], object])
-
-_READS_AT_ONCE = 20
+from aioelect.scheduler._control import Control, JobStatus, unknown_job
+from aioelect.scheduler._history import FinishedRun
+from aioelect.scheduler._instance import Instance
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._jobs import JobRegistry, Jobs
+from aioelect.scheduler._record import record_name
 
 
-@dataclass(frozen=True, slots=True)
-class JobStatus:
-    """The state of a job. Times are in UTC.
-
-    Attributes:
-        schedule: in words. Just after a deploy it may be the old one, until its next run would have been due.
-        next_run: when the next run or retry is due.
-        running_on: the identity of the instance that runs the job now, if any.
-        last_run: how the latest finished run went.
-        last_success: when a run last succeeded.
-        retrying: while a run is being tried again, the error of its previous attempt.
-        problem: why the job's record can't be read. All else is None then.
-    """
-
-    schedule: str | None = None
-    next_run: datetime | None = None
-    running_on: str | None = None
-    last_run: LastRun | None = None
-    last_success: datetime | None = None
-    retrying: str | None = None
-    problem: str | None = None
-
-
-class Scheduler(Service):
+class Scheduler(JobRegistry, Service):
     """Runs jobs on their schedules, each run on one instance of your service.
 
-    Each job has its own lock and its own record in the store, so it neither overlaps itself nor waits for another job.
-    A run happens at least once: if a crash, a lost lock or a shutdown cuts it short, it is repeated. Durations are
-    seconds or timedelta.
+    The jobs are spread over the instances that have them by rendezvous hashing (Thaler and Ravishankar, 1998), so the
+    cost of a run doesn't depend on the number of instances. Each job has its own lock and record in the store, and
+    never overlaps itself. A run happens at least once: it is repeated if a crash, a lost lock or a shutdown ends it.
+
+    `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from any process,
+    even one without the jobs. They raise `StoreError` if the store doesn't answer or rejects the request. After that,
+    or after a cancellation, a change may still take effect. Durations are seconds or timedelta.
 
     Args:
         store: a URL, a Redis client, or a store that keeps records.
         name: instances with the same name share their jobs.
-        ttl: after a crash, another instance repeats the run within this time. A job may take much longer.
-        shutdown_timeout: how long running jobs may take to finish when the scheduler stops. Default: 8 s, or the ttl
-            if that is shorter.
+        jobs: collections of jobs to include. You can also use `job()` and `add()` on the scheduler itself.
+        state: any object, such as your connection pools. Jobs receive it as `run.state`.
+        concurrency: how many runs this instance has in progress at most. The rest wait in order of their due time.
+        ttl: after a crash, the instance's jobs resume elsewhere within about this time. A job may take much longer.
+        shutdown_timeout: the grace period for running jobs when the scheduler stops. Default: 8 s, or the ttl if that
+            is shorter.
         identity, prefix, tokens, listeners: as for `FencedLock`.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: an argument is invalid, or two jobs have the same name.
 
     Examples:
         >>> scheduler, done = Scheduler(redis, "shop"), asyncio.Event()
@@ -77,7 +51,7 @@ class Scheduler(Service):
         ...     done.set()
         >>> async with scheduler.running():
         ...     _ = await done.wait()
-        >>> (await scheduler.status())["send_mail"].last_run.outcome
+        >>> (await scheduler.history("send_mail"))[0].outcome
         'succeeded'
     """
 
@@ -86,6 +60,9 @@ class Scheduler(Service):
         store: StoreLike,
         name: str,
         *,
+        jobs: Iterable[Jobs] = (),
+        state: object = None,
+        concurrency: int = 100,
         ttl: Duration = 15.0,
         shutdown_timeout: Duration | None = None,
         identity: str | None = None,
@@ -103,66 +80,37 @@ class Scheduler(Service):
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
-            expire_on_overrun=False,
+            expire_on_overrun=False,  # a job must never overlap itself, even if its thread can't be stopped
         )
-        super().__init__(settings)
-        self._name = name
-        self._store = record_store(self._settings.store, "Scheduler")
-        self._timeout = timing.request_timeout(self._settings.ttl)
-        self._index = Index(settings)
-        self._records = Records(settings, "Scheduler")
-        self._jobs: dict[str, Job] = {}
+        JobRegistry.__init__(self)
+        Service.__init__(self, settings)
+        self._state = state
+        self._concurrency = validation.integer("concurrency", concurrency, minimum=1, maximum=1_000_000)
+        self._control = Control(settings, self._jobs)
+        for collection in _check_collections(jobs):
+            for job in collection.include():
+                self._check_unused(job.name)
+                self._put(job)
 
     def __repr__(self) -> str:
-        return f"<Scheduler {self._name!r} jobs={list(self._jobs)}>"
+        return f"<Scheduler {self._settings.name!r} jobs={len(self._jobs)}>"
 
-    def job(
-        self,
-        schedule: Duration | Schedule,
-        *,
-        name: str | None = None,
-        retries: int = 0,
-        retry_pause: Duration = 5.0,
-        timeout: Duration | None = None,
-        missed: Literal["skip", "catch_up"] = "skip",
-    ) -> Callable[[F], F]:
-        """Return a decorator that adds a function as a job, and leaves it unchanged.
+    async def remove(self, name: str) -> None:
+        """Remove a job from this instance. It passes to another instance that still has it, if there is one.
 
-        The function takes a `Run`, or no argument. If it isn't async, it runs in a thread.
-
-        Args:
-            schedule: seconds, a timedelta, `Interval`, `Daily` or `Cron`. A new job waits for its next time.
-            name: what the job is recorded under. Default: the function's name.
-            retries: how many more attempts a run gets if it raises or times out, counted across instances.
-            retry_pause: the pause before the first retry. It doubles with each one, up to 64 times its length.
-            timeout: when to cancel an attempt. A thread keeps the lock until it ends, and sees `run.term.stopping`.
-            missed: if several runs are overdue, whether to skip all but the latest, or to catch up on each in order.
+        A run in progress gets `shutdown_timeout` to finish, is then cancelled, and is awaited. A job may also remove
+        itself, and its run then continues. The job stays in `status()` until you call `forget()`. If this call is
+        cancelled, the job is removed all the same.
 
         Raises:
-            ConfigurationError: an argument is refused, the name is taken, or the scheduler is already running.
+            ConfigurationError: this instance has no such job.
+            UsageError: the scheduler is running in another event loop.
         """
-        checked_schedule = as_schedule(schedule)
-        if missed not in ("skip", "catch_up"):
-            raise validation.invalid_argument("missed", missed, "'skip' or 'catch_up'")
-
-        def add(function: F) -> F:
-            if self.is_running:
-                raise ConfigurationError(f"{self._name!r} is already running: add all jobs first", name=self._name)
-            job = Job(
-                scheduler=self._name,
-                function=function,
-                takes_run=takes_run(function),
-                name=self._new_name(name, function),
-                schedule=checked_schedule,
-                catch_up=missed == "catch_up",
-                retries=validation.integer("retries", retries, minimum=0, maximum=1000),
-                retry_pause=validation.seconds("retry_pause", retry_pause),
-                timeout=None if timeout is None else validation.seconds("timeout", timeout, minimum=0.001),
-            )
-            self._jobs[job.name] = job
-            return function
-
-        return add
+        instance = self._running_instance()
+        if self._jobs.pop(name, None) is None:
+            raise unknown_job(self._settings.name, name, self._jobs)
+        if instance:
+            await instance.remove(name)
 
     async def run(self) -> None:
         """Run the jobs until `stop()`. Their errors are logged and recorded, not raised.
@@ -170,91 +118,114 @@ class Scheduler(Service):
         Cancelling this cancels running jobs at once. The cancellation is raised after their locks have been released.
 
         Raises:
-            StoreRejected: the store refuses, and has never answered this call.
+            StoreRejected: the first request failed permanently, for example because of bad credentials.
         """
-        workers = WorkerGroup(self._settings, self._store, self._jobs.values())
-        await self._run(workers, workers.run)
+        instance = self._new_instance()
+        await self._run(instance, instance.run)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
         """Run the jobs in the background during an `async with` block.
 
         Entering never waits. Leaving gives running jobs `shutdown_timeout` to finish, cancels them, and waits for them.
-        A cancellation skips the first of these steps. If the store refuses from the start, that is logged, and your
-        application goes on without its jobs.
+        A cancellation skips the first of these steps. If the first request fails permanently, your application
+        continues without its jobs; the log and `health()` say why.
         """
-        workers = WorkerGroup(self._settings, self._store, self._jobs.values())
-        self._start(workers, workers.run)
+        instance = self._new_instance()
+        self._start(instance, instance.run)
         async with self._stop_on_exit():
             yield self
 
     async def status(self) -> dict[str, JobStatus]:
-        """Read the state of all jobs from the store, by name. Any process may ask, even one without the jobs.
+        """Read the state of all jobs from the store, by name."""
+        return await self._control.status()
+
+    async def history(self, name: str) -> list[FinishedRun]:
+        """Return the last 20 finished runs of a job, newest first.
 
         Raises:
-            StoreError: the store didn't answer, or refused.
+            ConfigurationError: there is no such job.
         """
-        jobs, states = sorted(await self._index.read()), list[JobStatus]()
-        for start in range(0, len(jobs), _READS_AT_ONCE):
-            states += await asyncio.gather(*map(self._status, jobs[start : start + _READS_AT_ONCE]))
-        return dict(zip(jobs, states, strict=True))
+        return await self._control.history(name)
 
-    async def request_run(self, job: str) -> None:
-        """Ask for an extra run now, or after the run in hand, without waiting for it. Any process may ask.
+    async def request_run(self, name: str, *, due: datetime | None = None) -> None:
+        """Ask for an extra run, without waiting for it. It starts now, after the current run, or after `resume()`.
 
-        Several requests before that run begins count as one. The schedule is not affected.
+        Equal requests before that run begins count as one. The schedule is not affected.
+
+        Args:
+            name: the job's name.
+            due: what the job receives as `run.due`, to repeat an earlier run: a past datetime with a time zone.
+                Default: now.
 
         Raises:
-            ConfigurationError: the store knows no job of this name.
-            StoreError: the store didn't answer, or refused. As after a cancellation, the request may still arrive.
+            ConfigurationError: there is no such job, `due` is invalid, or 100 requested runs are already waiting.
         """
-        name = record_name(self._name, job)
+        await self._control.request_run(name, due)
 
-        def request(text: str | None) -> str:
-            if text is not None:
-                record = decode(name, text)
-            elif job in self._jobs:  # its worker hasn't got that far yet
-                record = adopt(self._jobs[job], None, utc_now())
-            else:
-                raise ConfigurationError(f"{self._name!r} has no job {job!r}", name=self._name, reason="job")
-            return encode(replace(record, requested=record.requested or utc_now()))
+    async def pause(self, name: str) -> None:
+        """Start no more attempts of a job on any instance, until `resume()`. A run in progress is not affected.
 
-        await self._records.update(name, request)
-
-    async def forget(self, job: str) -> None:
-        """Take a job out of `status()`, once no instance has it any more. Safe to repeat.
+        The pause is kept in the store, so it survives restarts and deploys. It is safe to repeat.
 
         Raises:
-            StoreError: the store didn't answer, or refused.
+            ConfigurationError: there is no such job.
         """
-        await self._index.update(lambda names: names - {job})
+        await self._control.set_paused(name, paused=True)
 
-    def _new_name(self, name: str | None, function: Callable[..., object]) -> str:
-        if name is None:
-            if not inspect.isroutine(function) or function.__name__ == "<lambda>":
-                raise validation.invalid_argument("name", name, f"a name, since {function!r} has none")
-            name = function.__name__
-        record_name(self._name, name)
-        if name in self._jobs:
-            message = f"{self._name!r} already has a job {name!r}: pass another name"
-            raise ConfigurationError(message, name=self._name, reason="name")
-        return name
+    async def resume(self, name: str) -> None:
+        """End a pause. Runs that fell due meanwhile follow the job's `missed` policy. It is safe to repeat.
 
-    async def _status(self, job: str) -> JobStatus:
-        name = record_name(self._name, job)
-        try:
-            text = await self._store.read_record(name, timeout=self._timeout)
-            if text is None:
-                return JobStatus()
-            record = decode(name, text)
-        except StoreRejected as error:
-            return JobStatus(problem=str(error))
-        next_run, running_on = record.next_start(record.next_due), None
-        if attempt := record.running:
-            holder = await self._store.holder(name, timeout=self._timeout)
-            if holder and holder.token == attempt.token:
-                running_on = attempt.identity
-            else:  # its instance has died
-                next_run = attempt.due
-        retrying = record.attempt.error if record.attempt else None
-        return JobStatus(record.schedule, next_run, running_on, record.last_run, record.last_success, retrying)
+        Raises:
+            ConfigurationError: there is no such job.
+        """
+        await self._control.set_paused(name, paused=False)
+
+    async def cancel(self, name: str, *, timeout: Duration = 30.0) -> FinishedRun | None:
+        """Cancel a job's current run on whichever instance has it, and wait for its cleanup. It is not retried.
+
+        This also ends a run that is waiting for a retry. It never affects a later run; call `pause()` first to prevent
+        those.
+
+        Args:
+            name: the job's name.
+            timeout: how long to wait for the run to end.
+
+        Returns:
+            The run, or None if there was none. Its outcome is "cancelled", unless it finished by itself first.
+
+        Raises:
+            ConfigurationError: there is no such job.
+            StillRunning: the run has not ended within `timeout`. The cancellation stays in effect.
+        """
+        return await self._control.cancel(name, validation.seconds("timeout", timeout))
+
+    async def forget(self, name: str) -> None:
+        """Delete a job's state: its history, its pause and its overdue runs. It is safe to repeat.
+
+        The job leaves `status()`. If an instance still has it, or gets it again later, it starts as a new job.
+        """
+        await self._control.forget(name)
+
+    def _put(self, job: Job) -> None:
+        record_name(self._settings.name, job.name)  # both names together must be short enough
+        if instance := self._running_instance():
+            instance.put(job)
+        super()._put(job)
+
+    def _running_instance(self) -> Instance | None:
+        if not (self.is_running and isinstance(self._activity, Instance)):
+            return None
+        self._check_loop("a running scheduler's jobs can be changed only")
+        return self._activity
+
+    def _new_instance(self) -> Instance:
+        return Instance(self._settings, self._jobs.values(), concurrency=self._concurrency, state=self._state)
+
+
+def _check_collections(jobs: object) -> list[Jobs]:
+    if isinstance(jobs, Iterable):
+        collections = list(jobs)
+        if all(isinstance(collection, Jobs) for collection in collections):
+            return collections
+    raise validation.invalid_argument("jobs", jobs, "a list of Jobs objects, such as jobs=[billing.jobs]")

@@ -12,6 +12,17 @@ from aioelect.errors import ConfigurationError
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
+_MINUTE = timedelta(minutes=1)
+_SECOND = timedelta(seconds=1)
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 _TIME_OF_DAY = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9])?")
 
 
@@ -23,7 +34,7 @@ class Interval:
         offset: seconds or timedelta by which all times are later.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> print(Interval(300))
@@ -56,7 +67,7 @@ class Daily:
         tz: the time zone.
 
     Raises:
-        ConfigurationError: an argument is refused.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> from zoneinfo import ZoneInfo
@@ -87,14 +98,15 @@ class Cron:
     """A cron expression, as Debian's cron reads it. Needs the extra `cron`, which brings cronsim.
 
     When the clocks go forward, a skipped 02:30 comes at 03:00. When they go back, the first 02:30 counts. But if the
-    minute or hour begins with `*`, or there are six fields, skipped times are left out and repeated ones are repeated.
+    minute or hour begins with `*`, skipped times are left out and repeated ones are repeated.
 
     Args:
         expression: minute, hour, day of month, month and day of week. An optional field in front gives the seconds.
+            Or one of @hourly, @daily, @midnight, @weekly, @monthly, @yearly and @annually.
         tz: the time zone.
 
     Raises:
-        ConfigurationError: an argument is refused, the expression never matches, or cronsim is missing.
+        ConfigurationError: an argument is invalid, the expression never matches, or cronsim is missing.
 
     Examples:
         >>> print(Cron("30 8 * * MON-FRI"))
@@ -103,6 +115,7 @@ class Cron:
 
     def __init__(self, expression: str, tz: tzinfo = UTC) -> None:
         self._expression = " ".join(validation.text("expression", expression).split())
+        self._expression = _NICKNAMES.get(self._expression.lower(), self._expression)
         self.tz = _check_tz(tz)
         self.after(_EPOCH)
 
@@ -111,16 +124,28 @@ class Cron:
 
     def after(self, instant: datetime, /) -> datetime:
         """Return the first time later than `instant`, in UTC."""
+        seconds, *fields = self._expression.split()
+        if len(fields) != 5:
+            return self._next(self._expression, instant, self.tz)
+        # cronsim applies cron's rules for a change of the clocks only to five fields, so find the minute first.
+        minute = instant.replace(second=0, microsecond=0) - _SECOND
+        while True:
+            minute = self._next(" ".join(fields), minute, self.tz)
+            found = self._next(f"{seconds} * * * * *", max(instant, minute - _SECOND), UTC)
+            if found < minute + _MINUTE:
+                return found
+
+    def _next(self, expression: str, instant: datetime, tz: tzinfo) -> datetime:
         try:
             from cronsim import CronSim, CronSimError  # noqa: PLC0415 - optional
         except ImportError as error:
             message = "Cron needs cronsim: install aioelect with the extra [cron]"
             raise ConfigurationError(message, reason="missing extra") from error
         try:
-            times = CronSim(self._expression, instant.astimezone(self.tz))
+            times = CronSim(expression, instant.astimezone(tz))
         except CronSimError as error:
             raise validation.invalid_argument(
-                "expression", self._expression, f"one like '30 8 * * MON-FRI' ({error})"
+                "expression", self._expression, f"one like '30 8 * * MON-FRI' or '@daily' ({error})"
             ) from None
         for local in times:
             # In the second pass of a repeated hour, cronsim offers times of the first again.

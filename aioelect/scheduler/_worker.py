@@ -1,209 +1,238 @@
-"""One job on one instance: sleep until a run is due, take the lock, record the attempt, call, record the outcome.
-
-Every instance does this. Those that get the lock after the first one find in the record that nothing is left to do.
-"""
+"""`Worker`: one job on one instance. It follows the job's record, and takes the lock when a run is due."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import TypeVar
+import math
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass, field, replace
 
-from aioelect._core import timing
-from aioelect._core.campaign import Campaign
+from aioelect._core import nesting, timing
+from aioelect._core.acquire import acquire
+from aioelect._core.poller import Poller
+from aioelect._core.records import Records
 from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
-from aioelect._core.store import RecordStore
 from aioelect._core.term import LockTerm
+from aioelect._util.cancel import Interrupter
 from aioelect._util.log import logger
-from aioelect._util.tasks import Alarm, join, spawn
-from aioelect.errors import LeaseLost, NotHeld, StoreError
-from aioelect.events import JobEnded, JobScheduled
+from aioelect._util.tasks import WaitGroup, join
+from aioelect.errors import NotAcquired, StoreError
 from aioelect.scheduler import _rules
-from aioelect.scheduler._job import Job, Result
-from aioelect.scheduler._record import Attempt, Record, decode, encode
-from aioelect.scheduler._schedules import utc_now
-
-T = TypeVar("T")
+from aioelect.scheduler._attempt import Attempter
+from aioelect.scheduler._group import Group
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._record import Record, record_name
+from aioelect.scheduler._slots import Slots
+from aioelect.scheduler._view import View
 
 _MAX_SLEEP = 3600.0  # meanwhile the wall clock may be set, or the machine suspended
-_WAKE_EARLY = 1.0  # long timers are imprecise, and an unused connection has to be opened again
-_MAX_SKEW = 60.0  # between the clocks of two instances, before we warn
+_LOCK_WAIT = 1.0  # enough for another instance to release it; if that has begun a run instead, we free our slot
+_READS_AT_ONCE = 32  # so that thousands of jobs don't queue in front of the application's locks
 
 
-class Worker:
-    """Runs a job whenever it is due, until `stop()`. The job's lock and its record have the name in `settings`.
+@dataclass(slots=True)
+class Shared:
+    """What the workers of one instance share.
 
     An instance repeats runs that have crashed twice one at a time, and `suspects` has the job whose turn it is.
     Otherwise a job that kills its process would use up the repeats of all that run beside it.
     """
 
-    def __init__(
-        self, job: Job, settings: Settings, store: RecordStore, suspects: set[str], on_missing: Callable[[], None]
-    ) -> None:
-        self._job = job
-        self._settings = settings
-        self._store = store
-        self._suspects = suspects
-        self._on_missing = on_missing
-        self._timeout = timing.request_timeout(settings.ttl)
-        self._campaign = Campaign(settings, reached=True)
-        self._retry = Retry(settings, "record", persistent=True, reached=True)
-        self._alarm = Alarm()
-        self._text: str | None = None  # the record as last seen, for compare-and-set
-        self._record: Record | None = None
-        self._reported: JobScheduled | None = None
+    settings: Settings
+    records: Records
+    group: Group
+    slots: Slots
+    state: object
+    on_missing: Callable[[], None]
+    tasks: WaitGroup = field(default_factory=WaitGroup)
+    reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_READS_AT_ONCE))
+    suspects: set[str] = field(default_factory=set)
 
-    def stop(self) -> None:
-        """Begin no new attempt, and give the present one `shutdown_timeout` to finish."""
-        self._campaign.drain()
-        self._alarm.wake_within(0)
+
+class Worker:
+    """Runs a job whenever it is due and assigned to this instance."""
+
+    def __init__(self, job: Job, shared: Shared) -> None:
+        scheduler = shared.settings.name
+        self.term: LockTerm | None = None
+        self._shared = shared
+        self._settings = settings = replace(shared.settings, name=record_name(scheduler, job.name))
+        self._view = View(job, scheduler, settings, shared.records, shared.group, shared.on_missing)
+        self._poller = Poller(Retry(settings, "record", persistent=True, reached=True))
+        self._interrupter = Interrupter(timing.grace(settings.ttl, lost=True))
+        self._watch: ExitStack | None = None
+        self._attempt: asyncio.Task[None] | None = None
+        self._failures = 0  # attempts in a row that couldn't begin
+        self._stale = True
+        self._shutting_down = False
+        self._owes_announcement = False
+
+    def refresh(self, within: float = 0.0) -> None:
+        """Read the record again."""
+        self._stale = True
+        self._poller.wake(within)
+
+    def follow_roster(self) -> None:
+        """Read the record again if a change of the members affects this job."""
+        if self._view.is_outdated():
+            self.refresh()
+
+    def replace_job(self, job: Job) -> None:
+        """Use another definition from the next attempt on."""
+        self._owes_announcement |= str(job.schedule) != str(self._view.job.schedule)
+        self._view.replace_job(job)
+        self.refresh()
+
+    async def remove(self) -> None:
+        """Pass the job to other instances, and wait for the current attempt, unless that is the caller."""
+        self._view.removed = self._owes_announcement = True
+        self._interrupter.stop()
+        self.refresh()
+        if self._attempt and not (self.term and nesting.works_under(self.term)):
+            self._end_attempt(LockTerm.drain)
+            await asyncio.wait({self._attempt})
+
+    def drain(self) -> None:
+        """Begin no new attempt, and give the current one `shutdown_timeout` to finish."""
+        self._poller.stop()
+        self._end_attempt(LockTerm.drain)
 
     def abort(self) -> None:
-        """Cancel the current attempt."""
-        self._campaign.abort()
-        self.stop()
-
-    def terms(self) -> list[LockTerm]:
-        """Return the term of the current attempt."""
-        return self._campaign.terms()
+        """Begin no new attempt, and cancel the current one."""
+        self._poller.stop()
+        self._end_attempt(LockTerm.abort)
 
     async def run(self) -> None:
-        """Follow the record. Cancelling this cancels the job, and waits for the release."""
-        job = self._job
-        # Report before the first read, so that a job whose record is damaged becomes overdue.
-        self._report(_rules.adopt(job, None, utc_now()))
-        with self._store.watch_record(self._settings.name, self._alarm.wake_within):
-            while not self._campaign.stopped:
-                try:
-                    await self._step()
-                except StoreError as error:
-                    await self._alarm.sleep(self._retry.failed(error))
-                except Exception:
-                    logger.exception("%s: the job could not be run", self._settings.name)  # but the others go on
-                    await self._alarm.sleep(self._settings.ttl)
+        """Follow the record until the scheduler stops or the job is removed, and then wait for the last attempt."""
+        try:
+            await self._poller.run(self._step)
+        finally:
+            self._set_watching(watching=False)
+            try:
+                if self._attempt:
+                    await join(self._attempt, on_cancel=self.abort)
+            finally:
+                self._view.report_unscheduled()
 
-    async def _step(self) -> None:
-        record, now = await self._read(), utc_now()
-        self._retry.succeeded()
-        left = _rules.seconds_until_due(self._job, record, now)
-        if record.next_due > now:  # if that is by another schedule, we reclaim the record then
-            left = min(left, (record.next_due - now).total_seconds())
+    def _end_attempt(self, how: Callable[[LockTerm], None]) -> None:
+        self._shutting_down = True
+        self._interrupter.stop()
+        if self.term:
+            how(self.term)
+
+    # Following the record
+
+    async def _step(self) -> float:
+        view, ttl = self._view, self._settings.ttl
+        # When a timer fires for a run, the read under the lock is enough.
+        if self._stale or self._attempt or not view.latest or view.seconds_until_due(view.latest.record) > 0:
+            await self._read()
+        if view.removed:
+            self._poller.stop()
+            return math.inf
+        assert view.latest is not None
+        record = view.latest.record
+        self._set_watching(watching=view.is_candidate or self._attempt is not None)
+        if self.term and record.running and record.running.cancelled:
+            self._obey_cancel(record.running.token, self.term)
+        if self._attempt:
+            return ttl if self.term else _MAX_SLEEP
+        if (left := view.seconds_until_due(record)) > 0:
+            return min(left, _MAX_SLEEP) if view.is_candidate else math.inf
         if self._must_give_way(record):
-            await self._alarm.sleep(self._settings.ttl)
-        elif left > 0:
-            await self._alarm.sleep(min(left - _WAKE_EARLY, _MAX_SLEEP) if left > 2 * _WAKE_EARLY else left)
-        elif term := await self._campaign.win():
-            with self._campaign.leading(term):
-                # The term waits for this task but can't cancel it, so even a shutdown records the outcome first.
-                task = spawn(self._attempt(term))
-                term.start_soon(join, task)
-                try:
-                    await join(task, on_cancel=term.abort)
-                finally:
-                    await term.end()
-                task.result()
+            return ttl
+        self._attempt = self._shared.tasks.spawn(self._make_attempt(record))
+        self._attempt.add_done_callback(self._on_attempt_done)
+        return math.inf
+
+    async def _read(self) -> None:
+        group = self._shared.group
+        await group.joined.wait()
+        async with self._shared.reads:
+            self._stale, announce, self._owes_announcement = False, self._owes_announcement, False
+            try:
+                await self._view.read()
+            except StoreError:
+                self._stale = True
+                self._owes_announcement |= announce
+                self._view.report_unreadable()
+                raise
+        if announce and self._view.was_candidate:
+            group.announce_vacancy(self._view.job.name)
+        self.follow_roster()  # it may have changed during the read
+
+    def _set_watching(self, *, watching: bool) -> None:
+        if watching and self._watch is None:
+            self._watch = ExitStack()
+            self._watch.enter_context(self._shared.records.watch(self._settings.name, self.refresh))
+        elif self._watch and not watching:
+            self._watch.close()
+            self._watch = None
+
+    def _obey_cancel(self, token: int | None, term: LockTerm) -> None:
+        if token == term.granted.token:
+            term.abort()
 
     def _must_give_way(self, record: Record) -> bool:
-        return _rules.is_suspect(record) and bool(self._suspects - {self._job.name})
+        return _rules.is_suspect(record) and bool(self._shared.suspects - {self._view.job.name})
 
-    # Under the lock
+    # Making an attempt
 
-    async def _attempt(self, term: LockTerm) -> None:
+    async def _make_attempt(self, record: Record) -> None:
         try:
-            if attempt := await self._keep_trying(term, partial(self._begin, term)):
-                result = await self._job.call(term, attempt.due, attempt.number)
-                await self._end(term, attempt, result)
-        except (LeaseLost, NotHeld):
-            pass  # the next holder finds the attempt unfinished, and repeats it
+            async with AsyncExitStack() as slot:
+                with self._interrupter.interruptible():
+                    if not self._interrupter.stopped:
+                        self.term = await self._acquire(record, slot)
+                if self.term:
+                    await self._work(self.term, has_slot=not record.running)
+        except NotAcquired:
+            pass
+        except StoreError as error:
+            self._failures += 1
+            if error.reason == "token source":  # that of another instance may work
+                logger.warning("%s", error)
+                self._shared.group.membership.restart_probation()
+        except Exception:
+            self._failures += 1
+            logger.exception("%s: the job could not be run", self._settings.name)  # but the others go on
         finally:
-            self._suspects.discard(self._job.name)
+            self.term = None
+            self._shared.suspects.discard(self._view.job.name)
 
-    async def _begin(self, term: LockTerm) -> Attempt | None:
-        """Record the attempt that is due, if there still is one."""
-        while not term.stopping:
-            record, now = await self._read(), utc_now()
-            if attempt := record.running:
-                if attempt.token == term.granted.token:  # our own write, whose reply was lost
-                    return attempt
-                await term.renew()  # or is it we who have lost the lock?
-                error = LeaseLost(f"{attempt.identity} died or lost the lock during the run", name=term.name)
-                await self._end(term, attempt, Result("crashed", None, error))
-                continue
-            if self._campaign.stopped or self._must_give_way(record):
-                break
-            if _rules.seconds_until_due(self._job, record, now) > 0:
-                break
+    async def _acquire(self, record: Record, slot: AsyncExitStack) -> LockTerm:
+        if self._failures:
+            await asyncio.sleep(timing.backoff(self._settings.ttl, self._failures))
+        retry = Retry(self._settings, "acquire", persistent=True, reached=True)
+        if record.running:  # wait until that attempt has ended or crashed, however long it takes
+            return await acquire(self._settings, None, retry)
+        await slot.enter_async_context(self._shared.slots.take(record.next_start))
+        return await acquire(self._settings, _LOCK_WAIT, retry)
+
+    async def _work(self, term: LockTerm, *, has_slot: bool) -> None:
+        def may_begin(record: Record) -> bool:
+            if not has_slot or self._interrupter.stopped or self._must_give_way(record):
+                return False
             if _rules.is_suspect(record):
-                self._suspects.add(self._job.name)
-            if await self._write(begun := _rules.begin(self._job, record, now, term.identity, term.granted.token)):
-                return begun.attempt
-        return None
+                self._shared.suspects.add(self._view.job.name)
+            return True
 
-    async def _end(self, term: LockTerm, attempt: Attempt, result: Result) -> None:
-        """Record how an attempt has ended, unless somebody else has."""
-        job, ended = self._job, None
+        attempter = Attempter(
+            self._view,
+            self._settings,
+            term,
+            member=self._shared.group.me,
+            state=self._shared.state,
+            may_begin=may_begin,
+            is_shutting_down=lambda: self._shutting_down,
+        )
+        try:
+            if not self._interrupter.stopped:
+                await join(term.start_task(attempter.run), on_cancel=self.abort)
+        finally:
+            await term.end()
+        self._failures = self._failures + 1 if term.error else 0
 
-        async def write() -> None:
-            nonlocal ended
-            while (record := await self._read()).running == attempt:
-                term.check()
-                ended = _rules.end(job, record, utc_now(), result)
-                if await self._write(ended):
-                    return
-
-        await self._keep_trying(term, write)
-        if ended:
-            final = ended.attempt is None
-            self._settings.emit(
-                JobEnded(term.name, "job", job.scheduler, job.name, attempt.due, attempt.number, *result, final)
-            )
-
-    async def _keep_trying(self, term: LockTerm, requests: Callable[[], Awaitable[T]]) -> T:
-        while True:
-            term.check()
-            try:
-                return await requests()
-            except StoreError as error:
-                if term.overran and self._campaign.stopped:  # a full Redis renews locks, but takes no record
-                    raise
-                await asyncio.sleep(min(self._retry.failed(error), timing.renewal_pause(self._settings.ttl)))
-
-    # The record
-
-    async def _read(self) -> Record:
-        """Return the record. The first call enters our schedule; later ones restore a record that has vanished."""
-        name = self._settings.name
-        while True:
-            self._text = await self._store.read_record(name, timeout=self._timeout)
-            stored = None if self._text is None else decode(name, self._text)
-            if stored is None:
-                self._on_missing()
-            if self._record:
-                record = _rules.reclaim(self._job, _rules.restore(self._job, stored, self._record), utc_now())
-            else:
-                record = _rules.adopt(self._job, stored, utc_now())
-            if record == stored or await self._write(record):
-                self._remember(record)
-                return record
-
-    async def _write(self, record: Record) -> bool:
-        """Replace the record that was read last. Return False if it has changed since."""
-        name, text = self._settings.name, encode(record)
-        if written := await self._store.write_record(name, text, expected=self._text, timeout=self._timeout):
-            self._remember(record)
-        return written
-
-    def _remember(self, record: Record) -> None:
-        if record != self._record:
-            self._record = record
-            self._report(record)
-            if (ahead := (record.cursor - utc_now()).total_seconds()) > _MAX_SKEW:
-                logger.warning("%s: its record is %.0f s in the future: check the clocks", self._settings.name, ahead)
-
-    def _report(self, record: Record) -> None:
-        job = self._job
-        next_run = record.next_start(job.schedule.after(record.cursor))
-        event = JobScheduled(self._settings.name, "job", job.scheduler, job.name, next_run, record.last_success)
-        if event != self._reported:
-            self._reported = event
-            self._settings.emit(event)
+    def _on_attempt_done(self, _: object) -> None:
+        self._attempt = None
+        self.refresh()

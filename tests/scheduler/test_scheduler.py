@@ -4,86 +4,20 @@ import asyncio
 import json
 import sys
 import threading
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta
-from functools import partial, wraps
-from typing import Any, ParamSpec
+from contextlib import AsyncExitStack
+from datetime import date, timedelta
+from functools import partial
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from aioelect import ConfigurationError, Daily, Interval, Run, Scheduler, StoreRejected, StoreUnavailable
-from aioelect.events import Acquired, Event, JobEnded
-from aioelect.scheduler import LastRun
-from aioelect.stores import Store
-from aioelect.testing import Faults, MemoryStore, VirtualLoop, pause, suspend, virtual_time
+from aioelect import ConfigurationError, Daily, FencedLock, Interval, Run, Scheduler, StoreRejected, StoreUnavailable
+from aioelect.events import Acquired
+from aioelect.testing import Faults, MemoryStore, pause, suspend
+from support.shop import DAY, RECORD, START, Shop, fail, from_midnight, last_run, set_clock
 from support.virtual import forever, is_held, stopwatch
 from support.wait import eventually
-
-P = ParamSpec("P")
-
-START = datetime(2027, 1, 1, tzinfo=UTC)
-DAY = 86400
-RECORD = "job:shop:work"
-
-
-def set_clock(seconds: float) -> None:
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, VirtualLoop)
-    loop.wall_began += START.timestamp() + seconds - loop.wall()
-
-
-def from_midnight(test: Callable[P, Coroutine[object, object, None]]) -> Callable[P, None]:
-    @wraps(test)
-    async def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        set_clock(0)
-        await test(*args, **kwargs)
-
-    return virtual_time(run)
-
-
-@dataclass
-class Shop:
-    """Instances that have one job, due every 100 s."""
-
-    body: Callable[[Run], Coroutine[object, object, object]] = lambda _: asyncio.sleep(1)
-    store: MemoryStore = field(default_factory=MemoryStore)
-    runs: list[Run] = field(default_factory=list)
-    events: list[Event] = field(default_factory=list)
-
-    def instance(self, store: Store | None = None, schedule: Any = 100, **options: Any) -> Scheduler:
-        scheduler = Scheduler(store or Faults(self.store), "shop", identity="pod", listeners=[self.events.append])
-
-        @scheduler.job(schedule, **options)
-        async def work(run: Run) -> None:
-            self.runs.append(run)
-            await self.body(run)
-
-        return scheduler
-
-    async def run_for(self, seconds: float, **options: Any) -> None:
-        async with self.instance(**options).running(), self.instance(**options).running():
-            await asyncio.sleep(seconds)
-
-    @property
-    def dues(self) -> list[int]:
-        return [round((run.due - START).total_seconds()) for run in self.runs]
-
-    @property
-    def outcomes(self) -> list[str]:
-        return [event.outcome for event in self.events if isinstance(event, JobEnded)]
-
-
-async def last_run(store: Store) -> LastRun:
-    run = (await Scheduler(store, "shop").status())["work"].last_run
-    assert run
-    return run
-
-
-async def fail(*_: object) -> None:
-    raise ValueError("no paper")
-
 
 # When jobs run
 
@@ -103,7 +37,7 @@ async def test_each_run_happens_once_and_on_time() -> None:
 
 @from_midnight
 async def test_a_year_of_nights() -> None:
-    shop = Shop()
+    shop = Shop(ttl=DAY)
     async with shop.instance(shop.store, Daily("02:30", ZoneInfo("Europe/Berlin"))).running():
         await asyncio.sleep(365 * DAY)
     assert [run.due.date() for run in shop.runs] == [date(2027, 1, 1) + timedelta(n) for n in range(365)]
@@ -147,13 +81,69 @@ async def test_a_slow_clock_repeats_nothing(caplog: pytest.LogCaptureFixture) ->
     assert "check the clocks" in caplog.text
 
 
+@pytest.mark.parametrize(("missed", "dues"), [("skip", [100, 200, 220, 240]), ("catch_up", [100, 200, 180, 220, 240])])
 @from_midnight
-async def test_a_new_schedule_counts_from_its_deploy() -> None:
+async def test_a_new_schedule_comes_into_force_with_the_end_of_the_deploy(missed: str, dues: list[int]) -> None:
     shop = Shop()
-    async with shop.instance().running():
+    async with shop.instance(missed=missed).running() as old:
         await asyncio.sleep(165)
-        await shop.run_for(60, schedule=20, missed="catch_up")
-    assert shop.dues == [100, 180, 200, 220]
+        asyncio.get_running_loop().call_later(60, old.stop)
+        await shop.run_for(90, schedule=20, missed=missed)
+    assert shop.dues == dues
+
+
+@from_midnight
+async def test_a_deploy_that_is_rolled_back_costs_the_old_schedule_no_run(caplog: pytest.LogCaptureFixture) -> None:
+    shop = Shop(lambda run: asyncio.sleep(130 if shop.dues == [20] else 0))
+    async with shop.instance(schedule=20, missed="catch_up").running() as old:
+        await asyncio.sleep(5)
+        async with shop.instance(missed="catch_up").running():
+            await asyncio.sleep(200)
+            assert "'every 100 s', which is not in force" in str((await old.status())["work"].problem)
+        await asyncio.sleep(40)
+    assert shop.dues == list(range(20, 241, 20))
+    assert caplog.text.count("stays in force") == 1
+
+
+@from_midnight
+async def test_different_schedules_do_not_add_up() -> None:
+    shop = Shop(lambda _: asyncio.sleep(0))
+    async with AsyncExitStack() as stack:
+        for seconds in 3, 4, 5:
+            await stack.enter_async_context(shop.instance(schedule=seconds).running())
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(27)
+    assert shop.dues == list(range(3, 28, 3))
+
+
+@from_midnight
+async def test_jitter_delays_the_start_by_the_same_time_everywhere() -> None:
+    elapsed, starts = stopwatch(), []
+    shop = Shop(lambda _: asyncio.sleep(0, starts.append(elapsed())))  # type: ignore[func-returns-value]
+    for seconds in 199, 100:
+        await shop.run_for(seconds, jitter=60, misfire_grace=1)
+    assert shop.dues == [100, 200]
+    assert 100 < starts[0] < 160 and starts[1] == pytest.approx(starts[0] + 100)
+
+
+@from_midnight
+async def test_runs_later_than_the_misfire_grace_are_recorded_as_missed() -> None:
+    shop = Shop()
+    await shop.run_for(50)
+    await asyncio.sleep(270)
+    await shop.run_for(10, missed="catch_up", misfire_grace=30)
+    assert shop.dues == [300]
+    assert shop.outcomes == ["missed", "missed", "succeeded"]
+
+
+@from_midnight
+async def test_retries_and_requested_runs_are_never_missed() -> None:
+    shop = Shop(fail)
+    await shop.run_for(101, retries=1, misfire_grace=1)
+    await shop.instance().request_run("work", due=START)
+    await asyncio.sleep(50)
+    await shop.run_for(10, retries=1, misfire_grace=1)
+    assert shop.dues == [100, 100, 0, 0]
 
 
 @pytest.mark.parametrize(("schedule", "dues"), [(20, [100, 120]), (DAY, [100])])
@@ -168,7 +158,7 @@ async def test_a_new_schedule_keeps_an_overdue_run(schedule: float, dues: list[i
 
 @from_midnight
 async def test_an_old_schedule_ends_with_its_last_instance() -> None:
-    shop, nightly = Shop(), Daily("03:00")
+    shop, nightly = Shop(ttl=3600), Daily("03:00")
     async with shop.instance(schedule=10).running() as old:
         await asyncio.sleep(15)
         async with shop.instance(schedule=nightly, missed="catch_up").running() as new:
@@ -221,12 +211,22 @@ async def raise_cancelled(_: Run) -> None:
     raise asyncio.CancelledError
 
 
+async def resign_and_fail(run: Run) -> None:
+    run.term.resign()
+    await fail()
+
+
+async def resign_and_hang(run: Run) -> None:
+    run.term.resign()
+    await forever()
+
+
 async def fail_in_child(run: Run) -> None:
     run.term.start_soon(fail)
     await forever()
 
 
-@pytest.mark.parametrize("body", [fail, exit_process, raise_cancelled, fail_in_child])
+@pytest.mark.parametrize("body", [fail, exit_process, raise_cancelled, resign_and_fail, resign_and_hang, fail_in_child])
 @from_midnight
 async def test_a_failure_disturbs_no_other_job(body: Any) -> None:
     shop = Shop(body)
@@ -234,7 +234,7 @@ async def test_a_failure_disturbs_no_other_job(body: Any) -> None:
     scheduler.job(100, name="other")(partial(asyncio.sleep, 5))
     async with scheduler.running():
         await asyncio.sleep(250)
-    assert shop.outcomes == ["failed", "succeeded"] * 2
+    assert sorted(shop.outcomes) == ["failed"] * 2 + ["succeeded"] * 2
 
 
 @from_midnight
@@ -306,21 +306,19 @@ async def test_misuse() -> None:
 
     scheduler = Shop().instance()
     cases: list[tuple[Any, dict[str, Any], str]] = [
-        (fail, {"name": "work"}, "already has a job 'work'"),
+        (fail, {"name": "work"}, "already is a job named 'work'"),
         (fail, {"name": "a:b"}, "colon"),
         (fail, {"schedule": "03:00"}, "Daily"),
         (fail, {"retries": -1}, "retries=-1"),
         (fail, {"missed": "all"}, "catch_up"),
         (lambda: None, {}, "a name"),
-        (lambda a, b: None, {}, "takes a Run"),
+        (lambda a, b: None, {}, "named `run`"),
+        (lambda db: None, {"name": "a"}, "named `run`"),
         (generator, {}, "yield"),
     ]
     for function, options, message in cases:
         with pytest.raises(ConfigurationError, match=message):
             scheduler.job(options.pop("schedule", 1), **options)(function)
-    async with scheduler.running():
-        with pytest.raises(ConfigurationError, match="already running"):
-            scheduler.job(1)(fail)
 
 
 # Shutdown
@@ -410,7 +408,7 @@ async def test_a_shutdown_does_not_wait_for_a_dead_store() -> None:
     faults = Faults(shop.store)
     faults.delay(0.1)
     async with shop.instance(faults).running():
-        await asyncio.sleep(100.65)  # the attempt is being written
+        await asyncio.sleep(100.45)  # the attempt is being written
         faults.partition()
         elapsed = stopwatch()
     assert elapsed() < 5
@@ -476,8 +474,9 @@ async def test_a_job_that_kills_its_process_costs_no_other_job_its_run() -> None
 async def test_a_stale_holder_cannot_write() -> None:
     shop = Shop(lambda run: asyncio.sleep(3 if run.attempt == 1 else 20))
     first = Faults(shop.store)
-    async with shop.instance(first).running():
+    async with shop.instance(first).running() as scheduler:
         await asyncio.sleep(101)
+        scheduler.stop()  # so the others take the job, while this run may finish
         first.fail_next(request="renew")  # so it doesn't find out
         await first.lose(shop.runs[0].term)
         await shop.run_for(40)
@@ -570,41 +569,35 @@ async def test_a_stale_holder_does_not_take_over() -> None:
     async with shop.instance(slow).running():
         await asyncio.sleep(99.5)
         slow.delay(1, 0)
-        await asyncio.sleep(3)  # it has the lock, and is reading the record
+        await asyncio.sleep(2)  # it has the lock, and is reading the record
         slow.fail_next(request="renew")
-        await slow.lose(next(event.term for event in shop.events if isinstance(event, Acquired)))
-        await shop.run_for(40)
-    assert shop.outcomes == ["succeeded"]
-
-
-# From outside
-
-
-@from_midnight
-async def test_status() -> None:
-    shop = Shop(lambda _: asyncio.sleep(10))
-    outsider = Scheduler(shop.store, "shop")
-    assert await outsider.status() == {}
-    async with shop.instance().running():
-        await asyncio.sleep(205)
-        status = (await outsider.status())["work"]
-    assert (status.schedule, status.running_on) == ("every 100 s", "pod")
-    assert status.next_run == START + timedelta(seconds=300)
-    assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
-    await outsider.forget("work")
-    assert await outsider.status() == {}
+        taking = asyncio.create_task(slow.lose(next(e.term for e in shop.events if isinstance(e, Acquired))))
+        text = str(await shop.store.read_record(RECORD, timeout=1))
+        attempt = {"due": str(START), "started": str(START), "identity": "other", "token": 99}
+        async with FencedLock(shop.store, RECORD):
+            await shop.store.write_record(
+                RECORD, json.dumps(json.loads(text) | {"attempt": attempt}), expected=text, timeout=1
+            )
+            await asyncio.sleep(20)
+            assert not shop.outcomes
+        await taking
 
 
 @from_midnight
-async def test_request_run() -> None:
-    shop = Shop(lambda _: asyncio.sleep(10))
-    outsider = Scheduler(shop.store, "shop")
-    async with shop.instance().running():
-        for seconds in 20, 2, 2:
-            await asyncio.sleep(seconds)
-            await outsider.request_run("work")
-        assert shop.dues == [20]
-        await asyncio.sleep(100)
-    assert shop.dues == [20, 22, 100]
-    with pytest.raises(ConfigurationError, match="no job 'wrok'"):
-        await outsider.request_run("wrok")
+async def test_a_record_keeps_the_fields_of_a_later_version() -> None:
+    shop = Shop()
+    await shop.run_for(1)
+    text = str(await shop.store.read_record(RECORD, timeout=1))
+    await shop.store.write_record(RECORD, json.dumps(json.loads(text) | {"new": [1]}), expected=text, timeout=1)
+    await shop.run_for(150)
+    assert shop.dues == [100]
+    assert json.loads(str(await shop.store.read_record(RECORD, timeout=1)))["new"] == [1]
+
+
+@from_midnight
+async def test_sync_jobs_reuse_their_thread() -> None:
+    scheduler, threads = Scheduler(MemoryStore(), "shop"), []
+    scheduler.add(lambda: threads.append(threading.current_thread()), 100, name="work")
+    async with scheduler.running():
+        await asyncio.sleep(4050)
+    assert len(threads) == 40 and len(set(threads)) < 10  # a thread may still be on its way back to the pool

@@ -61,3 +61,25 @@ def test_cron_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(ConfigurationError, match=r"extra \[cron\]"):
         Cron("* * * * *")
+
+
+@pytest.mark.parametrize("start", ["2027-03-26", "2027-10-29"])
+def test_seconds_follow_the_same_rules_when_the_clocks_change(start: str) -> None:
+    instant = datetime.fromisoformat(f"{start}T12:00Z")
+    for _ in range(4):
+        minute = Cron("30 2 * * *", BERLIN).after(instant)
+        for second in 0, 20, 40:
+            instant = Cron("*/20 30 2 * * *", BERLIN).after(instant)
+            assert instant == minute + timedelta(seconds=second)
+
+
+@pytest.mark.parametrize(
+    ("nickname", "time"), [("@hourly", "01-01T01:00"), ("@daily", "01-02T00:00"), ("@weekly", "01-03T00:00")]
+)
+def test_cron_accepts_nicknames(nickname: str, time: str) -> None:
+    assert Cron(nickname).after(datetime(2027, 1, 1, tzinfo=UTC)) == datetime.fromisoformat(f"2027-{time}Z")
+
+
+def test_cron_rejects_reboot() -> None:
+    with pytest.raises(ConfigurationError, match="@daily"):
+        Cron("@reboot")

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from aioelect import Elector, FencedLock, Lease, Partitions, Run, Scheduler, Semaphore, stores
-from aioelect.scheduler import JobStatus, LastRun
+from aioelect.scheduler import FinishedRun, JobStatus
 from aioelect.stores import Claim, Granted, Held, ListingStore, RecordStore, Store
 from aioelect.testing import Faults
 from support.programs import REDIS_VERSIONS
@@ -286,7 +286,7 @@ async def test_scheduler(new_store: NewStore, name: str) -> None:
         async def is_known() -> bool:
             return (await status()).next_run is not None
 
-        async def last_run() -> LastRun | None:
+        async def last_run() -> FinishedRun | None:
             return (await status()).last_run
 
         await eventually(is_known, LONG)

@@ -79,7 +79,7 @@ class RedisStore:
         keys, ttl, sent_at = self._keys(claim.name, permits), milliseconds(claim.ttl), clock.now()
         locks = keys.locks(permits)
         declared = *locks, keys.queue, keys.waiters, *(f"{lock}:fence" for lock in locks)
-        args = len(locks), ttl, ttl + FENCE_MS, self._highest_token, int(queue), int(claim.metadata is not None)
+        args = len(locks), ttl, ttl + FENCE_MS, self._highest_token, int(queue), int(claim.announce)
         reply = await self._scripts.run(ACQUIRE, declared, self._queue_args(claim, keys) + args, timeout=timeout)
         self._round_trip = elapsed = clock.now() - sent_at
         match reply:

@@ -1,0 +1,211 @@
+"""Inspecting and steering jobs from any process. All of it goes through the jobs' records, and needs no job's code."""
+
+import asyncio
+import difflib
+import secrets
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from aioelect._core.poller import Poller
+from aioelect._core.records import Records
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._group.roster import Roster
+from aioelect._util import validation
+from aioelect.errors import ConfigurationError, StillRunning, StoreRejected
+from aioelect.scheduler import _assignment, _history, _rules
+from aioelect.scheduler._group import group_name
+from aioelect.scheduler._history import FinishedRun
+from aioelect.scheduler._index import Index
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._record import Forgotten, Record, damaged, decode, encode, record_name
+from aioelect.scheduler._schedules import utc_now
+
+_READS_AT_ONCE = 20
+_MAX_REPEATS = 100
+_POLL_INTERVAL = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """The state of a job. Times are in UTC.
+
+    Attributes:
+        schedule: the schedule that is in force, in words.
+        next_run: when the next run or retry will start. None while the job is paused.
+        paused: whether the job is paused.
+        assigned_to: the identity of the instance that will run it. None if no running instance has the job.
+        running_on: the identity of the instance that is running it now, if any.
+        started: when that attempt began.
+        duration: how many seconds ago that was, by this machine's clock.
+        attempt: the number of that attempt, from 1.
+        history: the last 20 finished runs, newest first.
+        last_success: when a run last succeeded.
+        retrying: while a run is being tried again, the error of its previous attempt.
+        problem: what needs attention: a damaged record, a wrong clock, or instances with different schedules.
+    """
+
+    schedule: str | None = None
+    next_run: datetime | None = None
+    paused: bool = False
+    assigned_to: str | None = None
+    running_on: str | None = None
+    started: datetime | None = None
+    duration: float | None = None
+    attempt: int | None = None
+    history: tuple[FinishedRun, ...] = ()
+    last_success: datetime | None = None
+    retrying: str | None = None
+    problem: str | None = None
+
+    @property
+    def last_run(self) -> FinishedRun | None:
+        """How the latest finished run went."""
+        return self.history[0] if self.history else None
+
+
+class Control:
+    """The implementation of the methods that `Scheduler` documents. `local_jobs` may not have a record yet."""
+
+    def __init__(self, settings: Settings, local_jobs: Mapping[str, Job]) -> None:
+        self._settings = settings
+        self._local_jobs = local_jobs
+        self._records = Records(settings, "Scheduler")
+        self._index = Index(settings)
+
+    async def status(self) -> dict[str, JobStatus]:
+        """Return the state of all jobs."""
+        jobs, states = sorted(await self._index.read()), list[JobStatus]()
+        roster = Roster.decode(await self._records.read(group_name(self._settings.name)))
+        for start in range(0, len(jobs), _READS_AT_ONCE):
+            states += await asyncio.gather(*(self._status(job, roster) for job in jobs[start : start + _READS_AT_ONCE]))
+        return dict(zip(jobs, states, strict=True))
+
+    async def history(self, job: str) -> list[FinishedRun]:
+        """Return a job's finished runs."""
+        _, record = await self._read(job)
+        return self._parse_history(job, record)
+
+    async def request_run(self, job: str, due: object) -> None:
+        """Record a request for a run now, or for a repeat of an earlier due time."""
+        if due is None:
+            await self._update(job, lambda record: replace(record, requested=record.requested or utc_now()))
+            return
+        if not isinstance(due, datetime) or due.utcoffset() is None or due > utc_now():
+            raise validation.invalid_argument("due", due, "a datetime with a time zone that is not in the future")
+
+        def repeat(record: Record) -> Record:
+            repeats = tuple(sorted({*record.repeats, due.astimezone(UTC)}))
+            if len(repeats) > _MAX_REPEATS:
+                message = f"{job!r} already has {_MAX_REPEATS} requested runs: wait until some have finished"
+                raise ConfigurationError(message, name=self._settings.name, reason="due")
+            return replace(record, repeats=repeats)
+
+        await self._update(job, repeat)
+
+    async def set_paused(self, job: str, *, paused: bool) -> None:
+        """Pause or resume a job."""
+        await self._update(job, lambda record: replace(record, paused=paused))
+
+    async def cancel(self, job: str, timeout: float) -> FinishedRun | None:
+        """Cancel the run that is unfinished now, and wait until it is recorded as finished."""
+        _, record = await self._read(job)
+        if (attempt := record.attempt) is None:
+            return None
+        record = await self._update(job, lambda record: _rules.cancel(record, attempt.run_id))
+        poller = Poller(Retry(self._settings, "record"))
+
+        async def read() -> float:
+            nonlocal record
+            _, record = await self._read(job)
+            return _POLL_INTERVAL
+
+        try:
+            async with asyncio.timeout(timeout):
+                with self._records.watch(self._name(job), poller.wake):
+                    while record.attempt and record.attempt.run_id == attempt.run_id:
+                        await poller.poll(read)
+        except TimeoutError:
+            identity = (record.attempt or attempt).identity
+            message = (
+                f"{job!r} was cancelled, but has not ended on {identity} within {timeout:g} s. The cancellation stays "
+                "in effect; if the job's code can't be interrupted, restart that instance"
+            )
+            raise StillRunning(message, name=self._settings.name, identity=identity) from poller.retry.error
+        return next((run for run in self._parse_history(job, record) if run.due == attempt.due), None)
+
+    async def forget(self, job: str) -> None:
+        """Remove a job from the index, and reset its record."""
+        name, tombstone = self._name(job), encode(Forgotten(secrets.token_hex(4)))
+        await self._index.update(lambda names: names - {job})
+        if await self._records.read(name) is not None:
+            await self._records.update(name, lambda _: tombstone)
+
+    async def _status(self, job: str, roster: Roster) -> JobStatus:
+        name, now = self._name(job), utc_now()
+        try:
+            record = decode(name, await self._records.read(name))
+            if not isinstance(record, Record):
+                return JobStatus()
+            history = tuple(self._parse_history(job, record))
+        except StoreRejected as error:
+            return JobStatus(problem=str(error))
+        assignee = roster.members.get(_assignment.assignee(record) or "")
+        status = JobStatus(
+            schedule=record.schedule,
+            next_run=None if record.paused else record.next_start,
+            paused=record.paused,
+            assigned_to=assignee.identity if assignee else None,
+            history=history,
+            last_success=record.last_success,
+            retrying=record.attempt.error if record.attempt else None,
+            problem=_rules.clock_problem(record, now) or _disagreement(record, roster),
+        )
+        if (attempt := record.running) is None:
+            return status
+        holder = await self._settings.read_holder(name)
+        if holder is None or holder.token != attempt.token:  # its instance has died
+            return replace(status, next_run=None if record.paused else attempt.due)
+        duration = max(0.0, (now - attempt.started).total_seconds())
+        return replace(
+            status, running_on=attempt.identity, started=attempt.started, duration=duration, attempt=attempt.number
+        )
+
+    async def _read(self, job: str) -> tuple[str | None, Record]:
+        text = await self._records.read(self._name(job))
+        record = decode(self._name(job), text)
+        if isinstance(record, Record):
+            return text, record
+        if job in self._local_jobs:
+            return text, _rules.create(self._local_jobs[job], utc_now(), record)
+        raise unknown_job(self._settings.name, job, await self._index.read())
+
+    async def _update(self, job: str, change: Callable[[Record], Record]) -> Record:
+        while True:
+            text, record = await self._read(job)
+            changed = change(record)
+            if changed == record or await self._records.write(self._name(job), encode(changed), expected=text):
+                return changed
+
+    def _parse_history(self, job: str, record: Record) -> list[FinishedRun]:
+        try:
+            return _history.parse(record.history)
+        except (ValueError, TypeError) as error:
+            raise damaged(self._name(job), error) from None
+
+    def _name(self, job: str) -> str:
+        return record_name(self._settings.name, job)
+
+
+def unknown_job(scheduler: str, job: str, known: Collection[str]) -> ConfigurationError:
+    """Return the error for a job's name that is probably a typo."""
+    matches = difflib.get_close_matches(job, sorted(set(known) - {job}), n=1)
+    advice = f"did you mean {matches[0]!r}?" if matches else "check the names of the scheduler and the job"
+    return ConfigurationError(f"{scheduler!r} has no job {job!r}: {advice}", name=scheduler, reason="job")
+
+
+def _disagreement(record: Record, roster: Roster) -> str | None:
+    if record.proposal and (member := roster.members.get(record.proposal.member)):
+        return f"{member.identity} has the schedule {record.proposal.schedule!r}, which is not in force yet"
+    return None

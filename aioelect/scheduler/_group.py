@@ -1,0 +1,77 @@
+"""`Group`: what one instance knows about the other instances of its scheduler."""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+
+from aioelect._core.settings import Settings
+from aioelect._group.membership import Membership
+from aioelect._group.roster import Roster
+
+_VACANCIES_KEPT = 20
+
+
+def group_name(scheduler: str) -> str:
+    """Return the name of the record that lists a scheduler's instances."""
+    return f"scheduler:{scheduler}"
+
+
+class Group:
+    """Follows the roster, and tells the other members when this one gives up a job.
+
+    Args:
+        on_members: called when a member has joined, left or been proven.
+        on_vacancies: called with the jobs that members have given up, or with None if they were too many to list.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        on_members: Callable[[], None],
+        on_vacancies: Callable[[Collection[str] | None], None],
+    ) -> None:
+        self.membership = Membership(settings, group_name(settings.name), amend=self._amend, on_roster=self._follow)
+        self.me = self.membership.key
+        self.roster = Roster()
+        self.joined = asyncio.Event()
+        self._on_members = on_members
+        self._on_vacancies = on_vacancies
+        self._absent: set[str] = set()
+        self._vacancies_seen: int | None = None
+        self._to_announce: set[str] = set()
+        self._announcing: set[str] = set()
+
+    def announce_vacancy(self, job: str) -> None:
+        """Wake the members that stand by for a job, since they may be counting on us."""
+        self._to_announce.add(job)
+        self.membership.refresh()
+
+    async def roster_for(self, keys: Iterable[str]) -> Roster:
+        """Return a roster that is recent enough to judge these members. An unknown one may just have joined."""
+        if unknown := set(keys) - self.roster.members.keys() - self._absent:
+            current = (await self.membership.read()).members
+            self._absent |= unknown - current.keys()
+            if unknown & current.keys():
+                return Roster(self.roster.members | current)
+        return self.roster
+
+    def _amend(self, roster: Roster) -> None:
+        self._announcing = set(self._to_announce)
+        if self._announcing:
+            roster.data["vacancies"] = roster.data.get("vacancies", 0) + len(self._announcing)
+            roster.data["vacant"] = [*roster.data.get("vacant", ()), *sorted(self._announcing)][-_VACANCIES_KEPT:]
+
+    def _follow(self, roster: Roster, rejoined: bool) -> None:
+        self._to_announce -= self._announcing
+        previous, self.roster = self.roster, roster
+        self.joined.set()
+        if rejoined or _ranks(roster) != _ranks(previous):
+            self._absent.clear()
+            self._on_members()
+        seen, self._vacancies_seen = self._vacancies_seen, roster.data.get("vacancies", 0)
+        if seen is not None and (new := self._vacancies_seen - seen):
+            self._on_vacancies(roster.data["vacant"][-new:] if 0 < new <= _VACANCIES_KEPT else None)
+
+
+def _ranks(roster: Roster) -> dict[str, bool]:
+    return {key: member.proven for key, member in roster.members.items()}

@@ -1,0 +1,107 @@
+"""`Instance`: one run of a scheduler in this process, with a worker for each job."""
+
+import contextvars
+from collections.abc import Collection, Iterable
+
+from aioelect._core.poller import Poller
+from aioelect._core.records import Records
+from aioelect._core.retry import Retry
+from aioelect._core.settings import Settings
+from aioelect._core.term import LockTerm
+from aioelect._util.tasks import join, spawn, wait_fully
+from aioelect.errors import StoreError
+from aioelect.scheduler._group import Group
+from aioelect.scheduler._index import Index
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._slots import Slots
+from aioelect.scheduler._worker import Shared, Worker
+
+_CHECK_INDEX_EVERY = 86400.0
+
+
+class Instance:
+    """Joins the scheduler's group, runs the workers, and keeps their jobs listed in the index."""
+
+    def __init__(self, settings: Settings, jobs: Iterable[Job], *, concurrency: int, state: object) -> None:
+        self._index = Index(settings)
+        self._indexer = Poller(Retry(settings, "record", persistent=True, reached=True))
+        self._group = Group(settings, on_members=self._on_members, on_vacancies=self._on_vacancies)
+        # A store that lacks a job's record may have lost the index, too.
+        self._shared = Shared(
+            settings, Records(settings, "Scheduler"), self._group, Slots(concurrency), state, self._indexer.wake
+        )
+        self._workers = {job.name: Worker(job, self._shared) for job in jobs}
+        self._running: dict[Worker, None] = {}  # in order; includes those of removed jobs, until they have ended
+        self._context = contextvars.copy_context()  # a job that a web request adds must not inherit from that request
+        self._started = self._stopped = False
+
+    def put(self, job: Job) -> None:
+        """Add or replace a job."""
+        if worker := self._workers.get(job.name):
+            worker.replace_job(job)
+            return
+        worker = self._workers[job.name] = Worker(job, self._shared)
+        if self._started and not self._stopped:
+            self._start(worker)
+            self._indexer.wake()
+
+    async def remove(self, name: str) -> None:
+        """Remove a job, and wait for its current attempt."""
+        await self._workers.pop(name).remove()
+
+    def terms(self) -> list[LockTerm]:
+        """Return the terms of the running jobs."""
+        return [term for worker in self._running.copy() if (term := worker.term)]
+
+    def store_error(self) -> StoreError | None:
+        """Return why the last request of the membership failed, if it did."""
+        return self._group.membership.error
+
+    def drain(self) -> None:
+        """Leave the group, and give the running jobs `shutdown_timeout` to finish."""
+        self._stopped = True
+        self._group.membership.stop()
+        self._indexer.stop()
+        for worker in self._running:
+            worker.drain()
+
+    def abort(self) -> None:
+        """Cancel the running jobs, and leave the group."""
+        for worker in self._running:
+            worker.abort()
+        self.drain()
+
+    async def run(self) -> None:
+        """Run the jobs until `drain()` or `abort()`. Raise `StoreRejected` if the first request fails permanently."""
+        if self._stopped:
+            return
+        self._started = True
+        membership = spawn(self._group.membership.run())
+        self._shared.tasks.spawn(self._indexer.run(self._update_index))
+        for worker in self._workers.values():
+            self._start(worker)
+        try:
+            await join(membership, on_cancel=self.abort)
+        finally:
+            self.drain()
+            await wait_fully(self._shared.tasks.wait, on_cancel=self.abort)
+        membership.result()
+
+    def _start(self, worker: Worker) -> None:
+        self._running[worker] = None
+        task = self._context.run(self._shared.tasks.spawn, worker.run())
+        task.add_done_callback(lambda _: self._running.pop(worker))
+
+    def _on_members(self) -> None:
+        for worker in self._workers.values():
+            worker.follow_roster()
+
+    def _on_vacancies(self, jobs: Collection[str] | None) -> None:
+        for name in self._workers if jobs is None else jobs:
+            if worker := self._workers.get(name):
+                worker.refresh()
+
+    async def _update_index(self) -> float:
+        await self._group.joined.wait()
+        await self._index.update(lambda names: names.union(self._workers))
+        return _CHECK_INDEX_EVERY

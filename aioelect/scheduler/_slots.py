@@ -1,0 +1,38 @@
+"""The limit on the runs of one instance."""
+
+import asyncio
+import heapq
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import datetime
+
+
+class Slots:
+    """A semaphore that admits its waiters in order of their due time."""
+
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiting: list[tuple[datetime, int, asyncio.Future[None]]] = []
+        self._arrivals = itertools.count()
+
+    @asynccontextmanager
+    async def take(self, due: datetime) -> AsyncIterator[None]:
+        """Wait for a slot, and keep it during the block."""
+        admitted = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiting, (due, next(self._arrivals), admitted))
+        self._admit()
+        try:
+            await admitted
+            yield
+        finally:
+            if not admitted.cancelled():
+                self._free += 1
+                self._admit()
+
+    def _admit(self) -> None:
+        while self._free and self._waiting:
+            *_, admitted = heapq.heappop(self._waiting)
+            if not admitted.cancelled():
+                self._free -= 1
+                admitted.set_result(None)

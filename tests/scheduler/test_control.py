@@ -1,0 +1,199 @@
+"""Inspecting and steering jobs from a process that doesn't have them."""
+
+import asyncio
+from datetime import datetime, timedelta
+from functools import partial
+
+import pytest
+
+from aioelect import ConfigurationError, Run, Scheduler, StillRunning
+from aioelect.testing import Faults
+from support.shop import DAY, START, Shop, fail, from_midnight, set_clock
+from support.virtual import forever, ignore_cancellation
+
+
+@from_midnight
+async def test_status_shows_the_running_and_the_last_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(10))
+    outsider = Scheduler(shop.store, "shop")
+    assert await outsider.status() == {}
+    async with shop.instance().running():
+        await asyncio.sleep(205)
+        status = (await outsider.status())["work"]
+    assert (status.schedule, status.running_on) == ("every 100 s", "pod")
+    assert (status.assigned_to, status.attempt, status.duration) == ("pod", 1, pytest.approx(5, abs=0.1))
+    assert status.next_run == START + timedelta(seconds=300)
+    assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
+    await outsider.forget("work")
+    assert await outsider.status() == {}
+
+
+@from_midnight
+async def test_requests_before_a_run_count_as_one() -> None:
+    shop = Shop(lambda _: asyncio.sleep(10))
+    outsider = Scheduler(shop.store, "shop")
+    async with shop.instance().running():
+        for seconds in 20, 2, 2:
+            await asyncio.sleep(seconds)
+            await outsider.request_run("work")
+        assert shop.dues == [20]
+        await asyncio.sleep(100)
+    assert shop.dues == [20, 22, 100]
+    with pytest.raises(ConfigurationError, match="no job 'wrok'"):
+        await outsider.request_run("wrok")
+
+
+@from_midnight
+async def test_history_has_the_last_twenty_runs_newest_first() -> None:
+    shop = Shop(lambda run: fail() if run.due.second % 2 else asyncio.sleep(0.5))
+    await shop.run_for(30.9, schedule=1)
+    history = await Scheduler(shop.store, "shop").history("work")
+    assert [run.due.second for run in history] == list(range(30, 10, -1))
+    assert [(run.outcome, run.duration, run.error, run.identity) for run in history[:2]] == [
+        ("succeeded", pytest.approx(0.5, abs=0.01), None, "pod"),
+        ("failed", pytest.approx(0, abs=0.01), "ValueError: no paper", "pod"),
+    ]
+
+
+@from_midnight
+async def test_a_requested_due_time_is_repeated() -> None:
+    shop = Shop()
+    async with shop.instance().running():
+        await asyncio.sleep(250)
+        for seconds in 100, 200:
+            await Scheduler(shop.store, "shop").request_run("work", due=START + timedelta(seconds=seconds))
+        await asyncio.sleep(60)
+    assert shop.dues == [100, 200, 100, 200, 300]
+
+
+@pytest.mark.parametrize("due", [datetime(2020, 1, 1), START + timedelta(1)], ids=["naive", "future"])  # noqa: DTZ001
+@from_midnight
+async def test_an_unusable_due_time_is_rejected(due: datetime) -> None:
+    with pytest.raises(ConfigurationError, match=r"^due="):
+        await Shop().instance().request_run("work", due=due)
+
+
+@pytest.mark.parametrize("method", ["history", "request_run", "pause", "resume", "cancel"])
+@from_midnight
+async def test_a_typo_gets_the_closest_match_and_changes_nothing(method: str) -> None:
+    shop = Shop()
+    await shop.run_for(1)
+    with pytest.raises(ConfigurationError, match="did you mean 'work'"):
+        await getattr(Scheduler(shop.store, "shop"), method)("wrok")
+    assert await shop.store.read_record("job:shop:wrok", timeout=1) is None
+
+
+@pytest.mark.parametrize(("missed", "dues"), [("skip", [100, 300]), ("catch_up", [100, 200, 300])])
+@from_midnight
+async def test_a_pause_survives_a_restart_and_ends_by_the_missed_policy(missed: str, dues: list[int]) -> None:
+    shop = Shop()
+    outsider = Scheduler(shop.store, "shop")
+    await shop.run_for(150, missed=missed)
+    await outsider.pause("work")
+    async with shop.instance(missed=missed).running():
+        await asyncio.sleep(200)
+        status = (await outsider.status())["work"]
+        assert (shop.dues, status.paused, status.next_run) == ([100], True, None)
+        await outsider.resume("work")
+        await asyncio.sleep(5)
+    assert shop.dues == dues
+
+
+@from_midnight
+async def test_cancel_waits_for_the_cleanup_and_prevents_retries() -> None:
+    cleaned_up = []
+
+    async def body(_: Run) -> None:
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(2)
+            cleaned_up.append(True)
+
+    shop = Shop(body)
+    async with shop.instance(retries=3).running(), shop.instance(retries=3).running():
+        await asyncio.sleep(110)
+        run = await Scheduler(shop.store, "shop").cancel("work")
+        assert run and run.outcome == "cancelled" and cleaned_up
+        await asyncio.sleep(80)
+        assert (shop.dues, shop.outcomes) == ([100], ["cancelled"])
+
+
+@from_midnight
+async def test_cancel_ends_a_run_that_waits_for_its_retry() -> None:
+    shop = Shop(fail)
+    async with shop.instance(retries=3, retry_pause=30).running() as scheduler:
+        await asyncio.sleep(110)
+        await scheduler.cancel("work")
+        await asyncio.sleep(80)
+    assert shop.dues == [100]
+
+
+@from_midnight
+async def test_cancel_without_a_run_returns_none() -> None:
+    shop = Shop()
+    async with shop.instance().running() as scheduler:
+        await asyncio.sleep(50)
+        assert await scheduler.cancel("work") is None
+        await asyncio.sleep(60)
+    assert shop.outcomes == ["succeeded"]
+
+
+@from_midnight
+async def test_a_slow_cancel_never_hits_the_next_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(99))
+    slow = Faults(shop.store)
+    slow.delay(0, 0.9)
+    async with shop.instance().running():
+        await asyncio.sleep(198.5)
+        run = await Scheduler(slow, "shop").cancel("work")
+        await asyncio.sleep(99)
+    assert run and run.outcome == "succeeded"
+    assert shop.outcomes[:2] == ["succeeded"] * 2
+
+
+@from_midnight
+async def test_cancel_names_the_instance_whose_run_does_not_end() -> None:
+    shop = Shop(lambda _: ignore_cancellation(20))
+    async with shop.instance().running() as scheduler:
+        await asyncio.sleep(101)
+        with pytest.raises(StillRunning, match="on pod within 2 s"):
+            await scheduler.cancel("work", timeout=2)
+
+
+@from_midnight
+async def test_a_cancelled_run_is_not_repeated_after_a_crash() -> None:
+    shop = Shop(forever)
+    async with shop.instance(faults := Faults(shop.store)).running():
+        await asyncio.sleep(101)
+        faults.partition()
+        cancelling = asyncio.create_task(Scheduler(shop.store, "shop").cancel("work"))
+        await shop.run_for(40)
+    assert (run := await cancelling) and run.outcome == "cancelled"
+    assert shop.dues == [100]
+
+
+@from_midnight
+async def test_a_forgotten_job_returns_as_a_new_one() -> None:
+    shop = Shop()
+    run_for = partial(shop.run_for, schedule=DAY, missed="catch_up")
+    await run_for(10)
+    await Scheduler(shop.store, "shop").forget("work")
+    await asyncio.sleep(180 * DAY)
+    await run_for(10)
+    assert not shop.runs
+
+
+@from_midnight
+async def test_status_reports_a_record_from_the_future_and_forget_resets_it() -> None:
+    shop = Shop(lambda _: asyncio.sleep(0))
+    async with shop.instance().running() as scheduler, shop.instance().running():
+        await asyncio.sleep(99.5)
+        set_clock(3650 * DAY)
+        await asyncio.sleep(1)
+        set_clock(150)
+        assert "check the clocks" in str((await scheduler.status())["work"].problem)
+        await scheduler.forget("work")
+        await asyncio.sleep(60)
+        assert (await scheduler.status())["work"].problem is None
+    assert shop.dues == [3650 * DAY, 200]

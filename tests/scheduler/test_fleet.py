@@ -1,0 +1,284 @@
+"""Many jobs on many instances: who runs them, what that costs, and adding and removing them at run time."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, TypeVar
+
+import pytest
+
+from aioelect import ConfigurationError, Interval, Jobs, Run, Scheduler, UsageError
+from aioelect.testing import Faults, MemoryStore
+from support.shop import START, fail, from_midnight
+from support.virtual import stopwatch
+
+T = TypeVar("T")
+
+
+class CountingStore(MemoryStore):
+    def __init__(self) -> None:
+        super().__init__()
+        self.requests = 0
+        for method in "acquire", "renew", "release", "holder", "read_record", "write_record":
+            setattr(self, method, partial(self._count, getattr(self, method)))
+
+    async def _count(self, method: Callable[..., Awaitable[T]], *args: object, **options: object) -> T:
+        self.requests += 1
+        return await method(*args, **options)
+
+
+class Fleet(AsyncExitStack):
+    """Instances on one store. It notes each run's job, due time, instance and delay."""
+
+    def __init__(self, jobs: int = 1, interval: float = 4, duration: float = 0) -> None:
+        super().__init__()
+        self.store = CountingStore()
+        self.runs: list[tuple[str, int, str, float]] = []
+        self.networks: dict[Scheduler, Faults] = {}
+        self._jobs, self._interval, self._duration = jobs, interval, duration
+        self._elapsed = stopwatch()
+
+    async def join(self, *, jobs: int | None = None, **options: Any) -> Scheduler:
+        faults = Faults(self.store)
+        scheduler = Scheduler(faults, "shop", identity=f"pod-{len(self.networks)}", **options)
+        self.networks[scheduler] = faults
+        for number in range(self._jobs if jobs is None else jobs):
+            self.add(scheduler, f"job-{number}")
+        await self.enter_async_context(scheduler.running())
+        await asyncio.sleep(0.01)
+        return scheduler
+
+    def add(self, scheduler: Scheduler, name: str, interval: float | Interval | None = None) -> None:
+        scheduler.add(partial(self._work, name), interval or self._interval, name=name, missed="catch_up")
+
+    async def _work(self, name: str, run: Run) -> None:
+        due = round((run.due - START).total_seconds())
+        self.runs.append((name, due, run.term.identity, self._elapsed() - due))
+        await asyncio.sleep(self._duration)
+
+    def dues(self, job: str = "job-0") -> list[int]:
+        return [due for name, due, _, _ in self.runs if name == job]
+
+    @property
+    def longest_delay(self) -> float:
+        return max(delay for *_, delay in self.runs)
+
+
+@pytest.mark.parametrize("instances", [3, pytest.param(50, marks=pytest.mark.full)])
+@from_midnight
+async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
+    async with Fleet(jobs=50) as fleet:
+        for _ in range(instances):
+            await fleet.join()
+        await asyncio.sleep(17)
+        fleet.runs.clear()
+        fleet.store.requests = 0
+        await asyncio.sleep(16)
+        assert len(fleet.runs) == 200
+        assert fleet.store.requests < 15 * 200
+
+
+@from_midnight
+async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
+    async with Fleet(jobs=200, interval=10_000) as fleet:
+        for _ in range(5):
+            await fleet.join()
+        await asyncio.sleep(30)
+        fleet.store.requests = 0
+        await asyncio.sleep(150)
+        assert fleet.store.requests < 5 * 10 * 8  # for each instance and ttl
+
+
+@from_midnight
+async def test_jobs_are_spread_about_evenly() -> None:
+    async with Fleet(jobs=300, interval=30) as fleet:
+        for _ in range(3):
+            await fleet.join()
+        await asyncio.sleep(31)
+    shares = Counter(identity for _, _, identity, _ in fleet.runs).values()
+    assert sum(shares) == 300 and len(shares) == 3
+    assert min(shares) > 50  # six standard deviations below the mean
+
+
+@from_midnight
+async def test_a_job_that_only_one_instance_has_runs_on_time() -> None:
+    async with Fleet() as fleet:
+        for jobs in 0, 0, 0, 1, 0:
+            await fleet.join(jobs=jobs)
+        await asyncio.sleep(30)
+    assert fleet.dues() == list(range(4, 30, 4)) and fleet.longest_delay == 0
+
+
+@from_midnight
+async def test_jobs_resume_within_a_ttl_after_most_instances_crash() -> None:
+    async with Fleet(jobs=10) as fleet:
+        crashing = [await fleet.join() for _ in range(4)]
+        await fleet.join()
+        await asyncio.sleep(21)
+        for scheduler in crashing:
+            fleet.networks[scheduler].partition()
+        await asyncio.sleep(20)
+        assert all(fleet.dues(f"job-{n}") == list(range(4, 41, 4)) for n in range(10))
+        assert fleet.longest_delay <= 15
+
+
+@from_midnight
+async def test_a_crash_looping_instance_delays_no_run() -> None:
+    async with Fleet(jobs=10) as fleet:
+        await fleet.join()
+        await asyncio.sleep(15)
+        for _ in range(20):
+            scheduler = await fleet.join()
+            await asyncio.sleep(2)
+            fleet.networks[scheduler].partition()
+        assert fleet.longest_delay == 0
+
+
+@from_midnight
+async def test_a_rolling_deploy_neither_delays_nor_interrupts_a_run() -> None:
+    async with Fleet(jobs=10, duration=3) as fleet:
+        for old in [await fleet.join() for _ in range(3)]:
+            await asyncio.sleep(11)
+            await fleet.join()
+            old.stop()
+        await asyncio.sleep(12)
+    assert all(fleet.dues(f"job-{n}") == list(range(4, 45, 4)) for n in range(10))
+    assert fleet.longest_delay == 0
+
+
+@from_midnight
+async def test_the_backup_steps_in_for_an_assignee_that_cannot_take_the_lock() -> None:
+    async with Fleet(jobs=20, interval=100) as fleet:
+        sick = await fleet.join(ttl=15)
+        await fleet.join()
+        await asyncio.sleep(50)
+        fleet.networks[sick].fail_next(10**6, request="acquire")
+        await asyncio.sleep(70)
+    assert len(fleet.runs) == 20 and fleet.longest_delay == 15
+
+
+@from_midnight
+async def test_a_healthy_instance_takes_over_from_those_whose_token_source_fails() -> None:
+    async with Fleet(jobs=10, interval=100) as fleet:
+        for _ in range(3):
+            await fleet.join(tokens=fail)
+        await fleet.join()
+        await asyncio.sleep(105)
+    assert len(fleet.runs) == 10
+
+
+@from_midnight
+async def test_the_attempt_after_a_failure_goes_to_the_other_instance() -> None:
+    store, identities = MemoryStore(), []
+
+    async def work(run: Run) -> None:
+        identities.append(run.term.identity)
+        await fail()
+
+    async with AsyncExitStack() as stack:
+        for identity in "ab":
+            scheduler = Scheduler(Faults(store), "shop", identity=identity)
+            scheduler.add(work, 100, retries=3, retry_pause=1)
+            await stack.enter_async_context(scheduler.running())
+        await asyncio.sleep(108)
+    assert "".join(identities) in ("abab", "baba")
+
+
+@from_midnight
+async def test_runs_beyond_the_concurrency_wait_in_order_of_their_due_time() -> None:
+    async with Fleet(jobs=0, duration=10) as fleet:
+        scheduler = await fleet.join(concurrency=2)
+        for offset in 104, 101, 103, 100, 102:
+            fleet.add(scheduler, str(offset), Interval(3600, offset))
+        await asyncio.sleep(125)
+    assert [(due, delay) for _, due, _, delay in fleet.runs] == [(100, 0), (101, 0), (102, 8), (103, 8), (104, 16)]
+
+
+@from_midnight
+async def test_adding_replacing_and_removing_a_job_disturbs_no_other() -> None:
+    async with Fleet(duration=3) as fleet:
+        scheduler = await fleet.join()
+        await asyncio.sleep(5)
+        fleet.add(scheduler, "tenant", 10)
+        await asyncio.sleep(20)
+        fleet.add(scheduler, "tenant", 9)
+        await asyncio.sleep(12)
+        await scheduler.remove("tenant")
+        assert scheduler.job_names == {"job-0"}
+        assert [run.outcome for run in await scheduler.history("tenant")] == ["succeeded"] * 4
+        await asyncio.sleep(10)
+    assert fleet.dues("tenant") == [10, 20, 27, 36]
+    assert fleet.dues() == list(range(4, 49, 4)) and fleet.longest_delay == 0
+
+
+@pytest.mark.parametrize("jobs", [1, 100])
+@from_midnight
+async def test_a_removed_job_passes_to_the_last_instance_that_has_it(jobs: int) -> None:
+    async with Fleet(jobs=jobs, interval=30) as fleet:
+        *others, _ = [await fleet.join() for _ in range(5)]
+        await asyncio.sleep(20)
+        for scheduler in others:
+            await asyncio.gather(*map(scheduler.remove, scheduler.job_names))
+        await asyncio.sleep(11)
+    assert Counter((identity, delay) for _, _, identity, delay in fleet.runs) == {("pod-4", 0): jobs}
+
+
+@from_midnight
+async def test_a_replaced_schedule_comes_into_force_when_the_last_instance_has_it() -> None:
+    async with Fleet(interval=1000) as fleet:
+        for scheduler in [await fleet.join() for _ in range(4)]:
+            await asyncio.sleep(3)
+            fleet.add(scheduler, "job-0", 20)
+        await asyncio.sleep(30)
+    assert fleet.dues() == [20, 40] and fleet.longest_delay == 0
+
+
+@from_midnight
+async def test_a_job_may_remove_itself() -> None:
+    scheduler = Scheduler(MemoryStore(), "shop")
+
+    @scheduler.job(100)
+    async def once() -> None:
+        await scheduler.remove("once")
+        await asyncio.sleep(20)
+
+    async with scheduler.running():
+        await asyncio.sleep(350)
+    assert [run.outcome for run in await scheduler.history("once")] == ["succeeded"]
+
+
+@from_midnight
+async def test_jobs_of_other_modules_get_the_schedulers_state() -> None:
+    jobs, state = Jobs(), list[int]()
+
+    @jobs.job(100)
+    async def count(context: Run[list[int]]) -> None:
+        context.state.append(context.attempt)
+
+    async with Scheduler(MemoryStore(), "shop", jobs=[jobs], state=state).running():
+        await asyncio.sleep(250)
+    assert state == [1, 1]
+
+
+def test_adding_to_jobs_that_a_scheduler_has_included_raises() -> None:
+    jobs = Jobs()
+    Scheduler(MemoryStore(), "shop", jobs=[jobs])
+    with pytest.raises(UsageError, match="would never run"):
+        jobs.add(fail, 1)
+
+
+def test_two_collections_may_not_share_a_name() -> None:
+    collections = Jobs(), Jobs()
+    for jobs in collections:
+        jobs.add(fail, 1)
+    with pytest.raises(ConfigurationError, match="already is a job named 'fail'"):
+        Scheduler(MemoryStore(), "shop", jobs=collections)
+
+
+@from_midnight
+async def test_changing_jobs_from_another_thread_raises() -> None:
+    async with Scheduler(MemoryStore(), "shop").running() as scheduler:
+        with pytest.raises(UsageError, match="event loop"):
+            await asyncio.to_thread(scheduler.add, fail, 1)
