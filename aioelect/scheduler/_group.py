@@ -52,6 +52,7 @@ class Group:
             current = (await self.membership.read()).members
             self._absent |= unknown - current.keys()
             if unknown & current.keys():
+                self.membership.refresh()
                 return Roster(self.roster.members | current)
         return self.roster
 

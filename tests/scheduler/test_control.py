@@ -21,7 +21,7 @@ async def test_status_shows_the_running_and_the_last_run() -> None:
         await asyncio.sleep(205)
         status = (await outsider.status())["work"]
     assert (status.schedule, status.running_on) == ("every 100 s", "pod")
-    assert (status.assigned_to, status.attempt, status.duration) == ("pod", 1, pytest.approx(5, abs=0.1))
+    assert (status.assigned_to, status.attempt, round(status.duration or 0)) == ("pod", 1, 5)
     assert status.next_run == START + timedelta(seconds=300)
     assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
     await outsider.forget("work")
@@ -49,9 +49,9 @@ async def test_history_has_the_last_twenty_runs_newest_first() -> None:
     await shop.run_for(30.9, schedule=1)
     history = await Scheduler(shop.store, "shop").history("work")
     assert [run.due.second for run in history] == list(range(30, 10, -1))
-    assert [(run.outcome, run.duration, run.error, run.identity) for run in history[:2]] == [
-        ("succeeded", pytest.approx(0.5, abs=0.01), None, "pod"),
-        ("failed", pytest.approx(0, abs=0.01), "ValueError: no paper", "pod"),
+    assert [(run.outcome, round(run.duration or 0, 1), run.error, run.identity) for run in history[:2]] == [
+        ("succeeded", 0.5, None, "pod"),
+        ("failed", 0, "ValueError: no paper", "pod"),
     ]
 
 

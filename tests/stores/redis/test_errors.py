@@ -172,7 +172,7 @@ async def test_error_names_the_key(server: Server, redis: Redis, name: str) -> N
         lambda: store.write_record(name, "text", expected=None, timeout=TIMEOUT),
     ):
         with pytest.raises(StoreRejected, match=re.escape(key(name))):
-            await request()  # type: ignore[no-untyped-call]
+            await request()
 
 
 async def test_refused_connection_names_the_address() -> None:
