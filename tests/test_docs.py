@@ -45,7 +45,8 @@ asyncio.run(main())""",
 with create_engine("postgresql+psycopg://localhost/app").begin() as connection:
     connection.exec_driver_sql("CREATE TABLE orders (id INT, paid INT);" + aioelect.fencing.fence_table_sql())
 refund(7)""",
-    "def post_worker_init(": """
+    "from jobs import scheduler": "post_worker_init(None)",
+    "from myapp import elector": """
 import aioelect.blocking
 sys.modules["myapp"] = sys.modules[__name__]
 elector = aioelect.blocking.Elector("redis://localhost", "web")

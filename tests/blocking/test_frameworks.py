@@ -8,7 +8,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from support.processes import running, spawn
+from aioelect.blocking import Scheduler
+from support.processes import Child, running, spawn
 from support.servers import Server, free_port
 from support.wait import eventually_sync
 
@@ -62,6 +63,53 @@ def post_worker_init(worker):
     elector.start()
 """
 
+JOBS = """
+import os, redis
+from aioelect.blocking import Scheduler
+
+client = redis.Redis.from_url(os.environ["URL"])
+scheduler = Scheduler(client, "shop", state=client)
+
+def work(run):
+    run.state.rpush("runs", f"{run.term.name} {run.due.timestamp()}")
+    run.state.sadd("workers", f"{os.getpid()} {run.term.identity}")
+
+for number in range(30):
+    scheduler.add(work, 1, name=f"job-{number}")
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [str(len(scheduler.status())).encode()]
+"""
+
+DJANGO_JOB = """
+import threading
+import django
+from django.conf import settings
+from django.db import connection
+from psycopg.conninfo import conninfo_to_dict
+from aioelect.blocking import Scheduler
+
+options = conninfo_to_dict(sys.argv[2])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname")}
+settings.configure(DATABASES={"default": {**database, "OPTIONS": {**options, "pool": {"timeout": 10}}}})
+django.setup()
+scheduler, results, done = Scheduler(sys.argv[1], "shop"), [], threading.Event()
+
+@scheduler.job(0.1)
+def query():
+    results.append(None)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+        (results[-1],) = cursor.fetchone()
+    if len(results) >= 40:
+        done.set()
+
+with scheduler:
+    done.wait(60)
+emit(event="done", results=results[:40])
+"""
+
 
 @pytest.mark.parametrize("pool", ["gevent", "prefork", "threads"])
 def test_celery_with_django(server: Server, tmp_path: Path, pool: str) -> None:
@@ -87,3 +135,31 @@ def test_gunicorn_worker_leads_only_if_started_after_the_fork(
     with running(argv, port=port, cwd=tmp_path, env={**os.environ, "URL": server.url, "HOME": str(tmp_path)}):
         eventually_sync(lambda: httpx.get(f"http://127.0.0.1:{port}", timeout=60).text == str(not at_import), 60)
     assert ("post_worker_init hook" in capfd.readouterr().err) == at_import
+
+
+@pytest.mark.parametrize("options", ["--preload", "--worker-class=gevent"])
+def test_two_gunicorn_workers_share_the_jobs(
+    server: Server, tmp_path: Path, capfd: pytest.CaptureFixture[str], options: str
+) -> None:
+    port = free_port()
+    (tmp_path / "wsgi.py").write_text(JOBS)
+    (tmp_path / "gunicorn.conf.py").write_text(HOOK.replace("elector", "scheduler"))
+    argv = [sys.executable, "-m", "gunicorn", options, "--workers=2", "--bind", f"127.0.0.1:{port}", "wsgi:app"]
+    env = {**os.environ, "URL": server.url, "HOME": str(tmp_path)}
+    with running(argv, port=port, cwd=tmp_path, env=env) as gunicorn:
+        eventually_sync(lambda: server.call("SCARD", "workers") == 2 and server.call("LLEN", "runs") > 90, 60)
+        assert httpx.get(f"http://127.0.0.1:{port}", timeout=60).text == "30"
+        gunicorn.terminate()
+        assert gunicorn.wait(60) == 0
+    runs = server.call("LRANGE", "runs", 0, -1)
+    assert len(runs) == len(set(runs))
+    assert len({worker.split()[1] for worker in server.call("SMEMBERS", "workers")}) == 2
+    jobs = Scheduler(server.url, "shop").status().values()
+    assert {run.outcome for job in jobs for run in job.history} == {"succeeded"}
+    assert {job.assigned_to for job in jobs} == {None}
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_job_does_not_exhaust_djangos_connection_pool(server: Server, postgres: str) -> None:
+    with Child(DJANGO_JOB, [server.url, postgres]) as child:
+        assert child.expect_sync(90, event="done")["results"] == [1] * 40

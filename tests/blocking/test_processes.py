@@ -4,13 +4,14 @@ import textwrap
 
 import pytest
 
+from aioelect.blocking import Scheduler
 from support.processes import Child
 from support.servers import Server
 
 PRELUDE = """
 import gc, signal, threading, time, warnings
 from aioelect import NotAcquired
-from aioelect.blocking import Elector, FencedLock
+from aioelect.blocking import Elector, FencedLock, Scheduler
 warnings.filterwarnings("ignore", ".*multi-threaded")
 url = sys.argv[1]
 """
@@ -158,6 +159,42 @@ async def test_exit_handler_can_release(server: Server) -> None:
     """
     await run(server, script, before)
     assert not is_held(server, "stock")
+
+
+async def test_exit_finishes_the_current_run_and_fails_no_other(server: Server) -> None:
+    script = """
+        scheduler, began = Scheduler(url, "shop"), threading.Event()
+        scheduler.add(lambda: None, 0.1, name="frequent")
+
+        @scheduler.job(0.1)
+        def slow():
+            began.set()
+            time.sleep(0.7)  # the interpreter waits for this thread before it calls the `atexit` handlers
+
+        scheduler.start()
+        began.wait()
+    """
+    await run(server, script)
+    jobs = Scheduler(server.url, "shop").status()
+    assert {run.outcome for job in jobs.values() for run in job.history} == {"succeeded"}
+    assert jobs["slow"].last_success
+
+
+async def test_forked_child_can_start_the_parents_scheduler_anew(server: Server) -> None:
+    script = """
+        import logging; logging.disable()
+        ran = threading.Event()
+        with Scheduler(url, "shop") as scheduler:
+            scheduler.add(ran.set, 3e8, name="inherited")
+            if (child := os.fork()) == 0:
+                assert not scheduler.health().running and scheduler.job_names == {"inherited"}
+                scheduler.add(ran.set, 0.1, name="own")
+                scheduler.start()
+                sys.exit(7 if ran.wait(30) else 1)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+            assert scheduler.health().running and not ran.is_set()
+    """
+    await run(server, script)
 
 
 async def test_exit_stops_an_elector(server: Server) -> None:

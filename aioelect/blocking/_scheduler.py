@@ -1,0 +1,214 @@
+"""A scheduler for threads."""
+
+import os
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from datetime import datetime
+from functools import cache, partial
+from typing import TypeVar
+
+from aioelect._core.settings import TokenSource
+from aioelect._util.validation import Duration
+from aioelect.blocking._clients import BlockingStoreLike, async_store
+from aioelect.blocking._loop import background_loop
+from aioelect.blocking._service import BlockingService
+from aioelect.errors import UsageError
+from aioelect.events import Listener
+from aioelect.scheduler import FinishedRun, Jobs, JobStatus, _scheduler
+from aioelect.scheduler._job import Job
+from aioelect.scheduler._jobs import JobRegistry
+
+T = TypeVar("T")
+
+_active: set["Scheduler"] = set()
+_job_of: ContextVar["Scheduler | None"] = ContextVar("aioelect_scheduler", default=None)  # jobs inherit it
+
+
+@cache
+def _stop_all_at_exit() -> None:
+    """Stop the schedulers while their jobs can still get a thread.
+
+    `concurrent.futures` refuses new work before any `atexit` handler runs, so each run that began in between would
+    fail. Only its own hook is early enough. Hooks run in reverse order, so ours comes first.
+    """
+
+    def stop_all() -> None:
+        for scheduler in _active.copy():
+            scheduler.stop()
+
+    threading._register_atexit(stop_all)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+class Scheduler(JobRegistry, BlockingService[_scheduler.Scheduler]):
+    """Runs jobs on their schedules, each run in one process. It runs in a `with` block, or from `start()` to `stop()`.
+
+    Each run of a plain function gets a thread from a pool. An `async def` job runs in the event loop that renews all
+    blocking locks, so it must not block. The scheduler stops when the main thread ends, at the latest.
+
+    Any thread may call the methods, which work as those of `aioelect.Scheduler` do. `status()`, `history()`,
+    `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` need no `start()`. They raise `StoreError` if the
+    store doesn't answer or rejects the request, and `UsageError` in an `async def` job or a listener.
+
+    Args:
+        store: as for `blocking.FencedLock`. It must keep records.
+        name, jobs, state, concurrency, ttl, shutdown_timeout, identity, prefix, tokens, listeners: as for
+            `aioelect.Scheduler`.
+
+    Raises:
+        ConfigurationError: an argument is invalid, or two jobs have the same name.
+
+    Examples:
+        >>> from aioelect import Daily, blocking
+        >>> scheduler = blocking.Scheduler("redis://localhost", "shop")
+        >>> @scheduler.job(Daily("03:00"))
+        ... def send_invoices() -> None:
+        ...     print("sending")
+        >>> def post_worker_init(worker: object) -> None:  # in gunicorn.conf.py
+        ...     scheduler.start()
+    """
+
+    def __init__(
+        self,
+        store: BlockingStoreLike,
+        name: str,
+        *,
+        jobs: Iterable[Jobs] = (),
+        state: object = None,
+        concurrency: int = 100,
+        ttl: Duration = 15.0,
+        shutdown_timeout: Duration | None = None,
+        identity: str | None = None,
+        prefix: str | None = None,
+        tokens: TokenSource | None = None,
+        listeners: Iterable[Listener] | None = None,
+    ) -> None:
+        self._make = partial(
+            _scheduler.Scheduler,
+            async_store(store),
+            name,
+            state=state,
+            concurrency=concurrency,
+            ttl=ttl,
+            shutdown_timeout=shutdown_timeout,
+            identity=identity,
+            prefix=prefix,
+            tokens=tokens,
+            listeners=listeners,
+        )
+        BlockingService.__init__(self, name, self._make(jobs=jobs))
+        self._jobs = self._service._jobs  # noqa: SLF001 - both objects are one registry
+
+    def __repr__(self) -> str:
+        return f"<blocking.Scheduler {self._name!r} jobs={len(self._jobs)}>"
+
+    def stop(self) -> None:
+        """Begin no new run, and wait for those in progress. It is safe to repeat.
+
+        A thread can't be cancelled, so a long job should return once `run.term.stopping` is true.
+
+        Raises:
+            UsageError: one of the scheduler's own jobs has called this, and would wait for itself.
+        """
+        if _job_of.get() is self and self._started_in == os.getpid():  # a job may fork, too
+            raise UsageError(f"a job can't stop its own scheduler {self._name!r}: use remove()", name=self._name)
+        super().stop()
+
+    def remove(self, name: str) -> None:
+        """Remove a job from this process, and wait for its run in progress. A job may also remove itself.
+
+        Raises:
+            ConfigurationError: this process has no such job.
+        """
+        self._call(lambda scheduler: scheduler.remove(name))
+
+    def status(self) -> dict[str, JobStatus]:
+        """Read the state of all jobs from the store, by name."""
+        return self._call(lambda scheduler: scheduler.status())
+
+    def history(self, name: str) -> list[FinishedRun]:
+        """Return the last 20 finished runs of a job, newest first.
+
+        Raises:
+            ConfigurationError: there is no such job.
+        """
+        return self._call(lambda scheduler: scheduler.history(name))
+
+    def request_run(self, name: str, *, due: datetime | None = None) -> None:
+        """Ask for an extra run, without waiting for it. Pass a past `due`, with a time zone, to repeat an earlier run.
+
+        Raises:
+            ConfigurationError: there is no such job, `due` is invalid, or 100 requested runs are already waiting.
+        """
+        self._call(lambda scheduler: scheduler.request_run(name, due=due))
+
+    def pause(self, name: str) -> None:
+        """Start no more attempts of a job in any process, until `resume()`. A run in progress is not affected.
+
+        Raises:
+            ConfigurationError: there is no such job.
+        """
+        self._call(lambda scheduler: scheduler.pause(name))
+
+    def resume(self, name: str) -> None:
+        """End a pause. Runs that fell due meanwhile follow the job's `missed` policy.
+
+        Raises:
+            ConfigurationError: there is no such job.
+        """
+        self._call(lambda scheduler: scheduler.resume(name))
+
+    def cancel(self, name: str, *, timeout: Duration = 30.0) -> FinishedRun | None:
+        """Cancel a job's current run in whichever process has it, and wait for it. A thread sees `run.term.stopping`.
+
+        Returns:
+            The run, or None if there was none. Its outcome is "succeeded" if its function has returned normally.
+
+        Raises:
+            ConfigurationError: there is no such job.
+            StillRunning: the run has not ended within `timeout` seconds. The cancellation stays in effect.
+        """
+        return self._call(lambda scheduler: scheduler.cancel(name, timeout=timeout))
+
+    def forget(self, name: str) -> None:
+        """Delete a job's state: its history, its pause and its overdue runs. It is safe to repeat."""
+        self._call(lambda scheduler: scheduler.forget(name))
+
+    def _put(self, job: Job) -> None:
+        async def put(scheduler: _scheduler.Scheduler) -> None:
+            scheduler._put(job)  # noqa: SLF001
+
+        if self._current().is_running and background_loop().can_wait():
+            self._call(put)
+        else:  # jobs are declared at import, which must not start a thread, since gunicorn may fork afterwards
+            self._service._put(job)  # noqa: SLF001
+
+    def _call(self, method: Callable[[_scheduler.Scheduler], Coroutine[object, None, T]]) -> T:
+        loop = background_loop()
+        if not loop.can_wait():
+            message = "this call would block the scheduler's own event loop: make it from a plain `def` job or a thread"
+            raise UsageError(message, name=self._name, reason="loop")
+        loop.check_can_run()
+        future = loop.submit(method(self._current()))
+        try:
+            return future.result()
+        finally:
+            future.cancel()  # after Ctrl-C
+
+    @asynccontextmanager
+    async def _running(self, service: _scheduler.Scheduler) -> AsyncIterator[None]:
+        _stop_all_at_exit()
+        _job_of.set(self)
+        async with service.running():
+            _active.add(self)
+            try:
+                yield
+            finally:
+                _active.discard(self)
+
+    def _recreate(self) -> _scheduler.Scheduler:
+        scheduler = self._make()
+        scheduler._jobs.update(self._jobs)  # noqa: SLF001
+        self._jobs = scheduler._jobs  # noqa: SLF001
+        return scheduler

@@ -1,0 +1,102 @@
+"""What the blocking elector and scheduler share: starting, stopping, and noticing a fork."""
+
+import atexit
+import os
+from abc import ABC, abstractmethod
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Generic, Self, TypeVar
+
+from aioelect._core.service import Service
+from aioelect._util.log import logger
+from aioelect.blocking._loop import background_loop
+from aioelect.health import Health
+
+S = TypeVar("S", bound=Service)
+
+_started: dict[object, str] = {}  # by `start()` since the last fork, with their names
+
+
+def _warn_of_fork() -> None:
+    """Warn only once, in the parent: the fork may be harmless, like those of a process pool."""
+    while _started:
+        _, name = _started.popitem()
+        logger.warning(
+            "%s: this process has forked; it keeps taking part, and its children don't. If they should, as with "
+            "gunicorn --preload, call start() only after the fork",
+            name,
+        )
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_parent=_warn_of_fork, after_in_child=_started.clear)
+
+
+class BlockingService(ABC, Generic[S]):
+    """Runs an async service in the background loop, during a `with` block or from `start()` to `stop()`."""
+
+    def __init__(self, name: str, service: S) -> None:
+        self._name = name
+        self._service = service
+        self._entered: AbstractAsyncContextManager[object] | None = None
+        self._started_in: int | None = None  # a process id
+
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. It does no I/O, and any thread may call it.
+
+        In a forked child, an object that the parent started is reported as not running.
+        """
+        return self._current().health()
+
+    def start(self) -> None:
+        """Run in the background until `stop()` or the end of the process. This doesn't wait for the store.
+
+        Raises:
+            UsageError: it is already running.
+        """
+        self.__enter__()
+        atexit.register(self.stop)
+        _started[self] = self._name
+
+    def stop(self) -> None:
+        """Stop, and release what is held. It waits up to 2 s for the store, and is safe to repeat."""
+        atexit.unregister(self.stop)
+        _started.pop(self, None)
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        context = self._running(self._current())
+        background_loop().check_can_run()
+        background_loop().submit(context.__aenter__()).result()
+        self._entered, self._started_in = context, os.getpid()
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._entered and self._started_in == os.getpid():
+            self._started_in = None
+            loop = background_loop()
+            stopped = loop.submit(self._entered.__aexit__(exc_type, exc, traceback))
+            if loop.can_wait():
+                stopped.result()
+
+    @abstractmethod
+    def _running(self, service: S) -> AbstractAsyncContextManager[object]:
+        """Return the context during which the service runs."""
+
+    @abstractmethod
+    def _recreate(self) -> S:
+        """Return a copy of the service that has not been started."""
+
+    def _current(self) -> S:
+        """Return the service of this process. One that the parent has started is of no use in a forked child."""
+        if self._started_in not in (None, os.getpid()):
+            self._service, self._started_in = self._recreate(), None
+            logger.warning(
+                "%s: the %s was started before a fork, so it runs in the parent process instead of this one: call "
+                "start() only after the fork, such as in gunicorn's post_worker_init hook",
+                self._name,
+                type(self).__name__.lower(),
+            )
+        return self._service

@@ -1,0 +1,100 @@
+"""The blocking scheduler within one process."""
+
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from aioelect import ConfigurationError, Jobs, Run, UsageError
+from aioelect.blocking import Scheduler
+from aioelect.scheduler import FinishedRun
+from aioelect.testing import MemoryStore
+from support.wait import eventually_sync
+
+NEVER = 3e8
+
+
+@pytest.fixture
+def scheduler() -> Iterator[Scheduler]:
+    with Scheduler(MemoryStore(), "shop") as scheduler:
+        yield scheduler
+
+
+def run_once(scheduler: Scheduler, name: str) -> FinishedRun:
+    scheduler.request_run(name)
+    return eventually_sync(lambda: scheduler.history(name), 30)[0]
+
+
+def test_included_job_receives_the_state() -> None:
+    jobs, seen = Jobs(), list[str]()
+
+    @jobs.job(NEVER)
+    def work(run: Run[list[str]]) -> None:
+        run.state.append("ran")
+
+    with Scheduler(MemoryStore(), "shop", jobs=[jobs], state=seen) as scheduler:
+        assert run_once(scheduler, "work").outcome == "succeeded"
+    assert seen == ["ran"]
+
+
+def test_can_be_started_again_but_not_twice() -> None:
+    scheduler = Scheduler(MemoryStore(), "shop")
+    for _ in range(2):
+        scheduler.start()
+        with pytest.raises(UsageError, match="already running"):
+            scheduler.start()
+        assert scheduler.health().running
+        scheduler.stop()
+        scheduler.stop()
+        assert not scheduler.health().running
+
+
+def test_pause_resume_and_forget_need_no_start() -> None:
+    scheduler = Scheduler(MemoryStore(), "shop")
+    scheduler.add(lambda: None, NEVER, name="work")
+    with scheduler:
+        run_once(scheduler, "work")
+    scheduler.pause("work")
+    assert scheduler.status()["work"].paused
+    scheduler.resume("work")
+    assert not scheduler.status()["work"].paused
+    scheduler.forget("work")
+    assert scheduler.status() == {}
+
+
+def test_cancel_reaches_a_thread(scheduler: Scheduler) -> None:
+    began = threading.Event()
+
+    @scheduler.job(NEVER)
+    def work(run: Run) -> None:
+        began.set()
+        while not run.term.stopping:
+            time.sleep(0.01)
+        raise InterruptedError
+
+    scheduler.request_run("work")
+    assert began.wait(30)
+    run = scheduler.cancel("work")
+    assert run and run.outcome == "cancelled"
+
+
+def test_job_can_remove_itself(scheduler: Scheduler) -> None:
+    scheduler.add(lambda: scheduler.remove("once"), NEVER, name="once")
+    assert run_once(scheduler, "once").outcome == "succeeded"
+    assert not scheduler.job_names
+    with pytest.raises(ConfigurationError, match="no job 'once'"):
+        scheduler.remove("once")
+
+
+def test_job_that_stops_its_scheduler_fails_instead_of_hanging(scheduler: Scheduler) -> None:
+    scheduler.add(scheduler.stop, NEVER)
+    assert "can't stop its own scheduler" in str(run_once(scheduler, "stop").error)
+
+
+def test_blocking_call_in_an_async_job_fails_instead_of_hanging(scheduler: Scheduler) -> None:
+    @scheduler.job(NEVER)
+    async def work() -> None:
+        scheduler.status()
+
+    assert "would block" in str(run_once(scheduler, "work").error)
