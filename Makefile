@@ -9,6 +9,8 @@ BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 # Most tests wait for a ttl, so it takes several workers to keep two cores busy.
 PYTEST := $(BIN)/pytest --numprocesses 4 --dist worksteal
+# One library in the benchmarks needs Python 3.12, which `make servers` installs. One in PATH may be a shim that fails.
+BENCH_PYTHON = $(shell { found=$$($(PYTHON) tests/support/programs.py --find python3.12) && "$$found" -c '' && echo "$$found"; } 2>/dev/null || echo $(PYTHON))
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all soak check format lowest bench site dist servers clean
@@ -38,7 +40,7 @@ lowest: build/lowest.txt ## run the main tests on the oldest supported dependenc
 	@$(MAKE) --no-print-directory test VENV=.venv-lowest CONSTRAINTS=build/lowest.txt
 
 bench: ## measure aioelect beside other libraries (ARGS=--quick for a short run)
-	@$(MAKE) --silent .venv-bench/group-bench VENV=.venv-bench
+	@$(MAKE) --silent .venv-bench/group-bench VENV=.venv-bench PYTHON="$(BENCH_PYTHON)"
 	@.venv-bench/bin/python benchmarks $(ARGS)
 
 site: $(VENV)/group-site ## build the documentation into build/site, and check its links

@@ -27,9 +27,9 @@ LINK = re.compile(r"(\]\(|^\[[^\]]+\]: )(?!https?:)([^)#\s]+)(#[^)\s]+)?", re.MU
 
 
 def target(page: str, link: str) -> str | None:
-    """The file that a page links to, by its path in the repository; None if that is a page."""
+    """The file that a page links to, by its path in the repository; None if that is a page or an image."""
     path = (ROOT / page).parent.joinpath(link).resolve()
-    if not path.exists() or path.suffix == ".md":
+    if not path.exists() or path.suffix in {".md", ".svg"}:
         return None
     return path.relative_to(ROOT).as_posix()
 

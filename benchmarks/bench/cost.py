@@ -1,17 +1,14 @@
 """What waiting and holding cost, and how that grows."""
 
 import asyncio
-import gc
-import mmap
 import time
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 
 from redis.asyncio import Redis
 
 from aioelect import LeaseLost
-from bench.harness import Rows, in_processes
+from bench.harness import Rows, in_processes, resident_bytes
 from bench.libraries import HOST, LIBRARIES, TTL, MakeLock, connect
 from support.servers import Server
 
@@ -76,22 +73,17 @@ async def _hold(port: int, count: int, seconds: float) -> tuple[int, int, float]
 
     async with connect("aioelect", port) as lock, asyncio.TaskGroup() as group:
         await _take(lock, "warm-up")
-        before = _resident_bytes()
+        before = resident_bytes()
         for n in range(count):
             group.create_task(hold(f"name:{n}"))
             await entered.acquire()
         began = time.process_time()
         await asyncio.sleep(seconds)
-        cpu, memory = (time.process_time() - began) / seconds, _resident_bytes() - before
+        cpu, memory = (time.process_time() - began) / seconds, resident_bytes() - before
         for _ in range(count):
             done.release()
             await asyncio.sleep(0)
     return lost, memory, cpu
-
-
-def _resident_bytes() -> int:
-    gc.collect()
-    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 def growth(quick: bool) -> Rows:

@@ -3,14 +3,18 @@
 import asyncio
 import logging
 import math
+from collections.abc import Callable, Coroutine
 from functools import partial
+from typing import TypeVar
 
-from aioelect import Elector, Partitions, Run, Scheduler
-from bench.harness import Rows, in_fresh_process
+from aioelect import Elector, Interval, Partitions, Run, Scheduler
+from bench.harness import Rows, in_fresh_process, ms
 from simulation.cluster import Cluster
 from simulation.instance import Instance, Workload
 from simulation.workloads import work
-from simulation.world import Loop, World
+from simulation.world import EPOCH, Loop, World
+
+T = TypeVar("T")
 
 _TTL = 15.0
 _PARTITIONS = 128
@@ -28,7 +32,7 @@ def fleet(quick: bool) -> Rows:
     yield "workload", "instances", "requests per second", "for each instance", "takeover"
     for workload, counts in sizes.items():
         for count in [3] if quick else counts:
-            rate, takeover = in_fresh_process(partial(_simulate, Workload(workload), count))
+            rate, takeover = in_fresh_process(partial(_simulate, Workload(workload), partial(_measure, count=count)))
             yield workload.__name__.strip("_"), f"{count:,}", f"{rate:,.1f}", f"{rate / count:.2f}", f"{takeover:.1f} s"
 
 
@@ -51,11 +55,11 @@ async def _jobs(instance: Instance) -> None:
     await scheduler.run()
 
 
-def _simulate(workload: Workload, count: int) -> tuple[float, float]:
+def _simulate(workload: Workload, measure: Callable[[Cluster], Coroutine[object, None, T]]) -> T:
     logging.disable()
     world = World(seed=1)
     cluster = Cluster(world, [workload], servers=1, ttl=_TTL, latency=0.0005)
-    measurement = Loop(world, "director").create_task(_measure(cluster, count))
+    measurement = Loop(world, "director").create_task(measure(cluster))
     world.run_until(measurement.done)
     assert world.violation is None, world.violation
     return measurement.result()
@@ -84,3 +88,54 @@ async def _take_over(cluster: Cluster) -> float:
         await asyncio.sleep(0.05)
         orphans -= {holding.term.name for holding in holdings if holding.process.alive}
     return cluster.world.now - killed_at
+
+
+def deploy(quick: bool) -> Rows:
+    """A rolling deploy of a scheduler.
+
+    It is simulated like the fleet. Each job runs for 0.1 s every 4 s. One instance after another is replaced: the new
+    one starts, and 1 s later the old one is shut down gracefully. The extra requests are those beyond the cost of the
+    same runs in the steady state, until a ttl after the deploy. Aim: under 15 requests for each run before it.
+    """
+    yield "instances", "jobs", "requests for each run", "extra requests", "for each instance replaced", "longest delay"
+    for count, jobs in [(2, 5)] if quick else [(3, 50), (10, 50), (50, 50)]:
+        per_run, extra, delay = in_fresh_process(partial(_simulate_deploy, count, jobs))
+        yield str(count), str(jobs), f"{per_run:.1f}", f"{extra:,.0f}", f"{extra / count:,.0f}", ms(delay)
+
+
+def _simulate_deploy(count: int, jobs: int) -> tuple[float, float, float]:
+    interval = 4.0
+    delays: list[float] = []
+
+    async def application(instance: Instance) -> None:
+        async def job(run: Run) -> None:
+            delays.append(EPOCH + instance.process.world.now - run.due.timestamp())
+            await work(instance, run.term, 0.1 / _TTL)
+
+        scheduler = Scheduler(instance.store, "shop", **instance.options)
+        for number in range(jobs):
+            scheduler.job(Interval(interval, offset=interval * number / jobs), name=f"job-{number}")(job)
+        async with scheduler.running():
+            await instance.stopping.wait()
+
+    async def measure(cluster: Cluster) -> tuple[float, float, float]:
+        (server,) = cluster.servers.values()
+        for number in range(count):
+            cluster.start(f"old-{number}")
+            await asyncio.sleep(interval / count)
+        await asyncio.sleep(_TTL)
+        delays.clear()
+        before = server.requests
+        await asyncio.sleep(2 * _TTL)
+        per_run = (server.requests - before) / len(delays)
+
+        delays.clear()
+        before = server.requests
+        for number in range(count):
+            cluster.start(f"new-{number}")
+            await asyncio.sleep(1)
+            await cluster.shut_down(f"old-{number}", drain=True)
+        await asyncio.sleep(_TTL)
+        return per_run, server.requests - before - per_run * len(delays), max(delays)
+
+    return _simulate(Workload(application, drains=True), measure)

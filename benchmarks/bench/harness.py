@@ -1,17 +1,33 @@
 """Fresh processes, a slow network, and figures."""
 
 import asyncio
+import gc
 import math
+import mmap
 import multiprocessing
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
+from ctypes import c_longlong
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
+import hiredis
+
+
+@dataclass(frozen=True)
+class Chart:
+    """An SVG image that a case yields after its rows."""
+
+    name: str
+    svg: str
+
+
 T = TypeVar("T")
-Rows = Iterator[Sequence[str]]
+Rows = Iterator[Sequence[str] | Chart]
 Main = Callable[[], Coroutine[object, None, T]]
 
 _FORK = multiprocessing.get_context("fork")  # everything is imported already, so processes start at once
@@ -42,17 +58,23 @@ def in_background(main: Main[object]) -> Iterator[None]:
 
 
 @contextmanager
-def relay(port: int, delay: float) -> Iterator[int]:
-    """Give a port from which requests reach the server after `delay` seconds."""
+def relay(port: int, delay: float, counter: c_longlong | None = None) -> Iterator[int]:
+    """Give a port from which requests reach the server after `delay` seconds. A shared `counter` counts them."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        with in_background(partial(_relay, listener, port, delay)):
+        with in_background(partial(_relay, listener, port, delay, counter)):
             yield listener.getsockname()[1]
 
 
 def percentile(values: Sequence[float], percent: int) -> float:
-    """Return a percentile, by nearest rank."""
-    return sorted(values)[math.ceil(len(values) * percent / 100) - 1]
+    """Return a percentile, by nearest rank, or NaN if there are no values."""
+    return sorted(values)[math.ceil(len(values) * percent / 100) - 1] if values else math.nan
+
+
+def resident_bytes() -> int:
+    """Return the memory that this process uses."""
+    gc.collect()
+    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 def ms(seconds: float) -> str:
@@ -64,13 +86,18 @@ def _run(main: Main[T]) -> T:
     return asyncio.run(main())
 
 
-async def _relay(listener: socket.socket, port: int, delay: float) -> None:
+async def _relay(listener: socket.socket, port: int, delay: float, counter: c_longlong | None) -> None:
     loop = asyncio.get_running_loop()
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, late: float) -> None:
+        parser = hiredis.Reader()
         with suppress(ConnectionError):
             while data := await reader.read(1 << 20):
                 loop.call_later(late, writer.write, data)
+                if late and counter is not None:  # only requests are delayed
+                    parser.feed(data)
+                    while parser.gets():
+                        counter.value += 1
         loop.call_later(late, writer.close)
 
     async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

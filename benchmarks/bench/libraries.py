@@ -1,9 +1,11 @@
 """aioelect and its rivals, with their default settings. Only the number of connections is tuned, in their favour."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import cache
 
 import coredis
 import coredis.patterns.lock
@@ -13,6 +15,10 @@ import redis_lock
 from redis.asyncio import BlockingConnectionPool, Redis
 
 import aioelect
+
+if sys.version_info >= (3, 12):
+    from grelmicro.coordination import Lock as GrelmicroLock
+    from grelmicro.providers.redis import RedisProvider
 
 MakeLock = Callable[[str, int], AbstractAsyncContextManager[object]]  # takes a name and a ttl
 Connected = AbstractAsyncContextManager[MakeLock]
@@ -75,6 +81,16 @@ LIBRARIES = {
     "pottery": _pottery,
     "python-redis-lock": _python_redis_lock,
 }
+
+if sys.version_info >= (3, 12):
+
+    @asynccontextmanager
+    async def _grelmicro(port: int, tasks: int) -> AsyncIterator[MakeLock]:
+        async with _client(port, tasks) as client, RedisProvider.from_client(client).lock() as backend:
+            # Its locks are meant to be declared once.
+            yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
+
+    LIBRARIES["grelmicro"] = _grelmicro
 
 
 def connect(library: str, port: int, tasks: int = 1) -> Connected:

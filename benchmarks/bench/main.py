@@ -8,25 +8,30 @@ from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from pathlib import Path
 
-from bench import cost, fleet, kubernetes, latency, scheduler, throughput
-from bench.harness import Rows
+from bench import cost, fleet, kubernetes, latency, overload, scheduler, throughput
+from bench.harness import Chart, Rows
+from bench.libraries import LIBRARIES
 from support.programs import find_program
 from support.servers import find_binary
 
 RESULTS = Path(__file__).parents[1] / "results.md"
-PACKAGES = ["aioelect", "redis", "coredis", "pottery", "python-redis-lock"]
+CHARTS = Path(__file__).parents[2] / "docs" / "charts"
 CASES: dict[str, Callable[[bool], Rows]] = {
     "alone": throughput.alone,
     "crowd": throughput.crowd,
     "tasks": throughput.tasks,
     "processes": throughput.processes,
+    "waits": throughput.waits,
+    "overload": overload.overload,
     "hand-over": latency.hand_over,
     "take-over": latency.take_over,
     "idle": cost.idle,
     "held": cost.held,
     "growth": cost.growth,
     "scheduler": scheduler.scheduler,
+    "jobs": scheduler.many_jobs,
     "fleet": fleet.fleet,
+    "deploy": fleet.deploy,
     "kubernetes": kubernetes.hand_over,
 }
 
@@ -36,7 +41,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python benchmarks", description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--quick", action="store_true", help="only check that the cases work")
-    parser.add_argument("--write", action="store_true", help="also write benchmarks/results.md")
+    parser.add_argument("--write", action="store_true", help="also write benchmarks/results.md and docs/charts")
     args = parser.parse_args()
     if unknown := set(args.cases) - set(CASES):
         parser.error(f"unknown cases: {' '.join(unknown)}")
@@ -47,27 +52,39 @@ def main() -> None:
         try:
             find_program("kube-apiserver")
         except LookupError as error:
-            parser.error(f"{error}, or name the other cases")
+            if args.write or args.cases:
+                parser.error(str(error))
+            print(f"The Kubernetes case is left out, because {error}.\n")
+            names.remove("kubernetes")
 
     lines = []
-    for line in _report(names, args.quick):
-        print(line, flush=True)
-        lines.append(line)
+    for item in _report(names, args.quick):
+        if isinstance(item, str):
+            print(item, flush=True)
+            lines.append(item)
+        elif args.write:
+            CHARTS.mkdir(exist_ok=True)
+            (CHARTS / f"{item.name}.svg").write_text(item.svg)
     if args.write:
         RESULTS.write_text("\n".join(lines) + "\n")
 
 
-def _report(names: list[str], quick: bool) -> Iterator[str]:
+def _report(names: list[str], quick: bool) -> Iterator[str | Chart]:
     yield "# Benchmarks\n"
     yield f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}, {find_binary().title};"
-    yield ", ".join(f"{package} {version(package)}" for package in PACKAGES) + ".\n"
+    yield ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in LIBRARIES) + ".\n"
+    if "grelmicro" not in LIBRARIES:
+        yield "**grelmicro is left out, because it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n"
     yield "The server is on loopback. Where it is 1 ms away, a relay holds each request for that long."
-    yield "Rates are medians of three rounds in which the libraries take turns. Within a tenth of an aim counts as met."
+    yield "The first four cases give medians of three rounds of 0.8 s, in which the libraries take turns."
+    yield "Within a tenth of an aim counts as met."
     if quick:
         yield "\n**A quick run is smaller than described, and its figures mean nothing.**"
     for name in names:
         title, _, method = (inspect.getdoc(CASES[name]) or "").partition(".\n\n")
         yield f"\n## {title}\n\n{method}\n"
-        header, *rows = CASES[name](quick)
+        items = list(CASES[name](quick))
+        header, *rows = [item for item in items if not isinstance(item, Chart)]
         for row in header, ["---"] * len(header), *rows:
             yield f"| {' | '.join(row)} |"
+        yield from (item for item in items if isinstance(item, Chart))

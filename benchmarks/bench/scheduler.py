@@ -1,15 +1,17 @@
 """How punctual the scheduler is, and what it costs between runs."""
 
 import asyncio
-import math
+import multiprocessing
 import time
+from contextlib import ExitStack
+from ctypes import c_double, c_int, c_longlong
 from functools import partial
-from statistics import median
+from multiprocessing.sharedctypes import RawArray, RawValue
 
 from redis.asyncio import Redis
 
 from aioelect.scheduler import Interval, Run, Scheduler
-from bench.harness import Rows, in_processes, ms, percentile
+from bench.harness import Rows, in_background, in_processes, ms, percentile, relay, resident_bytes
 from bench.libraries import HOST, TTL
 from support.servers import Server
 
@@ -28,7 +30,7 @@ def scheduler(quick: bool) -> Rows:
     with Server() as server:
         results = in_processes(*[partial(_instance, server.port, times, idle)] * 3)
     delays = [delay for own, _ in results for delay in own]
-    middle, p99 = (median(delays), percentile(delays, 99)) if delays else (math.nan, math.nan)
+    middle, p99 = percentile(delays, 50), percentile(delays, 99)
     yield "runs", "median delay", "p99", "share of a core for each idle instance"
     yield f"{len(delays)} of {jobs}", ms(middle), ms(p99), ", ".join(f"{cpu:.2%}" for _, cpu in results)
 
@@ -47,3 +49,54 @@ async def _instance(port: int, times: list[float], idle: float) -> tuple[list[fl
         began = time.process_time()
         await asyncio.sleep(idle)
         return delays, (time.process_time() - began) / idle
+
+
+def many_jobs(quick: bool) -> Rows:
+    """10,000 jobs that are due together.
+
+    3 instances have all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do nothing, and
+    are due 25 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
+    """
+    count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 25, 60, TTL)
+    requests = RawValue(c_longlong)
+    runs, delays = RawArray(c_int, count), RawArray(c_double, count)
+    finished = multiprocessing.Event()
+    memory: multiprocessing.Queue[int] = multiprocessing.Queue()
+
+    async def job(number: int, run: Run) -> None:
+        delays[number] = time.time() - run.due.timestamp()
+        runs[number] += 1
+
+    async def instance(port: int, due: float) -> None:
+        before = resident_bytes()
+        jobs = Scheduler(Redis(host=HOST, port=port), "bench")
+        for n in range(count):
+            jobs.job(Interval(_DAY, offset=round(due % _DAY, 3)), name=f"job-{n}")(partial(job, n))
+        async with jobs.running():
+            await asyncio.to_thread(finished.wait)
+            memory.put(resident_bytes() - before)
+            await asyncio.Event().wait()
+
+    with Server() as server, relay(server.port, 0.001, requests) as port, ExitStack() as stack:
+        due = time.time() + start_up
+        for _ in range(3):
+            stack.enter_context(in_background(partial(instance, port, due)))
+        time.sleep(max(0.0, due - time.time()))
+        at_start = requests.value
+        while not all(runs) and time.time() < due + limit:
+            time.sleep(0.2)
+        time.sleep(1)  # the last runs are still being recorded
+        after_runs = requests.value
+        time.sleep(idle)
+        idle_rate = (requests.value - after_runs) / idle
+        finished.set()
+        growth = max(memory.get(timeout=60) for _ in range(3))
+
+    started = [delay for delay, times in zip(delays, runs, strict=True) if times]
+    yield "figure", "value"
+    yield "jobs that ran exactly once", f"{list(runs).count(1):,} of {count:,}"
+    yield "delay: median, p99, longest", ", ".join(f"{percentile(started, percent):.1f} s" for percent in (50, 99, 100))
+    yield "memory of an instance", f"{growth / 2**20:.0f} MiB, or {growth / count / 1024:.1f} KiB for each job"
+    yield "requests to start all instances", f"{at_start / count:.1f} for each job"
+    yield "requests for each run", f"{(after_runs - at_start) / count:.1f}"
+    yield "requests of all idle instances", f"{idle_rate:.1f} per second"

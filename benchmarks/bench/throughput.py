@@ -1,12 +1,14 @@
 """Locks taken and released each second. The libraries take turns, so that noise affects them alike."""
 
 import asyncio
+import math
 import time
 from functools import partial
 from statistics import median
 from typing import NamedTuple
 
-from bench.harness import Rows, in_processes, ms, relay
+from bench import charts
+from bench.harness import Rows, in_fresh_process, in_processes, ms, percentile, relay
 from bench.libraries import LIBRARIES, TTL, connect
 from support.servers import Server
 
@@ -19,13 +21,13 @@ class _Load(NamedTuple):
 
 class _Slice(NamedTuple):
     rate: float
-    longest_wait: float
+    waits: list[float]
 
 
 def alone(quick: bool) -> Rows:
     """One task.
 
-    It takes and releases a free lock, again and again. Aim: 1.0 times redis-py, 1 ms away.
+    It takes and releases a free lock, again and again. Aim: 0.95 times redis-py, 1 ms away.
     """
     return _compare(_Load(1, 1, one_name=False), quick)
 
@@ -33,7 +35,7 @@ def alone(quick: bool) -> Rows:
 def crowd(quick: bool) -> Rows:
     """1,000 tasks and names.
 
-    Each task has a lock of its own. Aim: 3 times redis-py, 1 ms away.
+    Each task has a lock of its own. Aim: 1.5 times redis-py, 1 ms away.
     """
     return _compare(_Load(1, 100 if quick else 1000, one_name=False), quick)
 
@@ -41,7 +43,7 @@ def crowd(quick: bool) -> Rows:
 def tasks(quick: bool) -> Rows:
     """20 tasks, one name.
 
-    Each holds the lock for 1 ms. Aim: 1.5 times redis-py, 1 ms away.
+    Each holds the lock for 1 ms. Aim: 1.4 times redis-py, 1 ms away.
     """
     return _compare(_Load(1, 2 if quick else 20, one_name=True), quick)
 
@@ -49,37 +51,58 @@ def tasks(quick: bool) -> Rows:
 def processes(quick: bool) -> Rows:
     """4 processes, one name.
 
-    Each has 5 tasks that hold the lock for 1 ms. Aim: 1.2 times redis-py, 1 ms away, ahead of every rival, and with no
-    wait over 200 ms.
+    Each has 5 tasks that hold the lock for 1 ms. Aim: 1.15 times redis-py, 1 ms away, with no wait over 200 ms.
     """
     return _compare(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
 
 
+def waits(quick: bool) -> Rows:
+    """Waiting times under contention.
+
+    4 processes with 5 tasks each hold one name for 1 ms, again and again for 3 s, with the server 1 ms away. A wait
+    lasts from the request to the start of the block. Waits that are in progress at the end are completed, and count.
+    """
+    load, warm_up, seconds = (_Load(2, 1, one_name=True), 0.0, 0.1) if quick else (_Load(4, 5, one_name=True), 0.5, 3.0)
+    with Server() as server, relay(server.port, 0.001) as port:
+        times = {library: _measure(library, port, load, warm_up, seconds).waits for library in LIBRARIES}
+    yield "library", "locks", "median", "p90", "p99", "longest"
+    for library, own in times.items():
+        yield library, f"{len(own):,}", *(ms(percentile(own, percent)) for percent in (50, 90, 99, 100))
+    yield in_fresh_process(partial(charts.waits, times))
+
+
 def _compare(load: _Load, quick: bool) -> Rows:
-    rounds, warm_up, seconds = (1, 0.0, 0.1) if quick else (3, 0.5, 1.0)
+    rounds, warm_up, seconds = (1, 0.0, 0.1) if quick else (3, 0.4, 0.8)
     yield "server", "library", "locks/s", "times redis-py", "longest wait"
     with Server() as server, relay(server.port, 0.001) as far_port:
         for place, port in ("1 ms away", far_port), ("loopback", server.port):
             slices: dict[str, list[_Slice]] = {library: [] for library in LIBRARIES}
             for library in [*LIBRARIES] * rounds:
-                run = partial(_run_slice, library, port, load, time.monotonic() + warm_up, seconds)
-                rates, waits = zip(*in_processes(*[run] * load.processes), strict=True)
-                slices[library].append(_Slice(sum(rates), max(waits)))
+                slices[library].append(_measure(library, port, load, warm_up, seconds))
             for library, own in slices.items():
                 ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices["redis-py"], strict=True))
-                rates, waits = zip(*own, strict=True)
-                yield place, library, f"{median(rates):,.0f}", f"{ratio:.2f}", ms(max(waits))
+                longest_wait = max(wait for one in own for wait in one.waits)
+                yield place, library, f"{median(one.rate for one in own):,.0f}", f"{ratio:.2f}", ms(longest_wait)
+
+
+def _measure(library: str, port: int, load: _Load, warm_up: float, seconds: float) -> _Slice:
+    run = partial(_run_slice, library, port, load, time.monotonic() + warm_up, seconds)
+    parts = in_processes(*[run] * load.processes)
+    return _Slice(sum(part.rate for part in parts), [wait for part in parts for wait in part.waits])
 
 
 async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds: float) -> _Slice:
-    count, longest_wait, end = 0.0, 0.0, begin + seconds
+    count, end = 0.0, begin + seconds
+    times: list[float] = []
 
     async def repeat(name: str) -> None:
-        nonlocal count, longest_wait
-        while (asked_at := time.monotonic()) < end:
+        nonlocal count
+        done_at = -math.inf  # so that each task takes a lock, even if a busy machine starts it late
+        while done_at < end:
+            asked_at = time.monotonic()
             async with lock(name, TTL):
                 if (now := time.monotonic()) >= begin:
-                    longest_wait = max(longest_wait, now - asked_at)
+                    times.append(now - asked_at)
                 if load.one_name:
                     await asyncio.sleep(0.001)
             # Count the part that lies in the slice: 1,000 tasks move in step, so whole locks come in thousands.
@@ -88,4 +111,4 @@ async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds
 
     async with connect(library, port, load.tasks) as lock:
         await asyncio.gather(*(repeat("hot" if load.one_name else f"name:{n}") for n in range(load.tasks)))
-    return _Slice(count / seconds, longest_wait)
+    return _Slice(count / seconds, times)

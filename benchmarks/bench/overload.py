@@ -1,0 +1,71 @@
+"""What happens when far more locks are requested at once than the process can serve."""
+
+import asyncio
+import time
+from functools import partial
+from typing import NamedTuple
+
+from aioelect import LeaseLost
+from bench import charts
+from bench.harness import Rows, in_fresh_process, in_processes
+from bench.libraries import LIBRARIES, TTL, connect
+from support.servers import Server
+
+_COMPARED = [name for name in ("aioelect", "redis-py", "grelmicro") if name in LIBRARIES]
+
+
+class _Outcome(NamedTuple):
+    seconds: float
+    failures: int
+    kept: bool
+
+
+def overload(quick: bool) -> Rows:
+    """Overload.
+
+    One lock is held. Then a burst of tasks starts at once, and each takes and releases a lock of its own, with a ttl of
+    15 s. A failure is any exception, such as for a lock that expired before its release. The other libraries don't
+    renew, so their held lock has a ttl that outlasts the burst. Each burst runs once. Aim: no failures, and the held
+    lock is kept.
+    """
+    sizes = [100, 500] if quick else [1000, 5000, 20_000, 50_000]
+    rates: dict[str, list[float]] = {library: [] for library in _COMPARED}
+    failures: dict[str, list[int]] = {library: [] for library in _COMPARED}
+    yield "burst", "library", "completed locks/s", "failures", "duration", "held lock"
+    for size in sizes:
+        for library in _COMPARED:
+            with Server() as server:
+                [outcome] = in_processes(partial(_burst, library, server.port, size))
+            rate = (size - outcome.failures) / outcome.seconds
+            rates[library].append(rate)
+            failures[library].append(outcome.failures)
+            held = ("kept" if outcome.kept else "lost") if library == "aioelect" else "not renewed"
+            yield f"{size:,}", library, f"{rate:,.0f}", f"{outcome.failures:,}", f"{outcome.seconds:.1f} s", held
+    yield in_fresh_process(partial(charts.overload, sizes, rates, failures))
+
+
+async def _burst(library: str, port: int, size: int) -> _Outcome:
+    entered, done = asyncio.Event(), asyncio.Event()
+
+    async def hold() -> bool:
+        try:
+            async with lock("held", TTL if library == "aioelect" else 1000):
+                entered.set()
+                await done.wait()
+        except LeaseLost:
+            return False
+        return True
+
+    async def take(name: str) -> None:
+        async with lock(name, TTL):
+            pass
+
+    async with connect(library, port, size) as lock:
+        await asyncio.gather(*(take(f"warm-up:{n}") for n in range(100)))  # opens the connections
+        holder = asyncio.create_task(hold())
+        await entered.wait()
+        began = time.monotonic()
+        errors = await asyncio.gather(*(take(f"name:{n}") for n in range(size)), return_exceptions=True)
+        seconds = time.monotonic() - began
+        done.set()
+        return _Outcome(seconds, size - errors.count(None), await holder)
