@@ -1,0 +1,72 @@
+"""Each tenant gets a report on its own schedule. The table is the source of truth, and every instance follows it.
+
+    python examples/tenants.py [tenants.db]
+
+Start it in two terminals, and change the table in a third. Each report is sent by one instance.
+
+    sqlite3 tenants.db "INSERT INTO tenants VALUES ('acme', '*/5 * * * * *')"
+    sqlite3 tenants.db "UPDATE tenants SET cron = '@hourly' WHERE id = 'acme'"
+    sqlite3 tenants.db "DELETE FROM tenants WHERE id = 'acme'"
+
+Environment variables: REDIS_URL; EVERY (default 5), the seconds between two reads of the table.
+"""
+
+import asyncio
+import os
+import signal
+import sqlite3
+import sys
+from contextlib import closing, suppress
+from functools import partial
+
+from aioelect import ConfigurationError, Cron, Run, Scheduler, StoreError
+
+EVERY = float(os.environ.get("EVERY", "5"))
+
+
+async def send_report(tenant: str, run: Run) -> None:
+    """Replace this with your own job. It is repeated after a crash, so make it safe to repeat."""
+    print(f"report for {tenant}, due at {run.due:%H:%M:%S}", flush=True)
+
+
+def read_schedules(path: str) -> dict[str, str]:
+    """Return each tenant's cron expression."""
+    with closing(sqlite3.connect(path)) as db:
+        db.execute("CREATE TABLE IF NOT EXISTS tenants (id TEXT PRIMARY KEY, cron TEXT NOT NULL)")
+        return dict(db.execute("SELECT id, cron FROM tenants"))
+
+
+async def apply_changes(scheduler: Scheduler, old: dict[str, str], new: dict[str, str]) -> None:
+    """Add, replace and remove the jobs of the tenants whose rows have changed."""
+    for tenant, cron in new.items() - old.items():
+        try:
+            scheduler.add(partial(send_report, tenant), Cron(cron), name=f"report-{tenant}")  # or replace it
+            print(f"scheduled {tenant}: {cron}", flush=True)
+        except ConfigurationError as error:  # one bad row must not stop the other tenants' reports
+            print(f"ignored the row of {tenant}: {error}", flush=True)
+
+    for tenant in old.keys() - new.keys():
+        if (name := f"report-{tenant}") in scheduler.job_names:
+            await scheduler.remove(name)
+            with suppress(StoreError):  # the job is then still listed in status(), but doesn't run
+                await scheduler.forget(name)
+            print(f"removed {tenant}", flush=True)
+
+
+async def main(path: str) -> None:
+    """Follow the table until the process is stopped."""
+    stopping = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+
+    schedules: dict[str, str] = {}
+    async with Scheduler(os.environ.get("REDIS_URL", "redis://localhost"), "example-tenants").running() as scheduler:
+        while not stopping.is_set():
+            old, schedules = schedules, await asyncio.to_thread(read_schedules, path)
+            await apply_changes(scheduler, old, schedules)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stopping.wait(), EVERY)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1] if len(sys.argv) > 1 else "tenants.db"))
