@@ -1,5 +1,6 @@
 """Prometheus metrics. By default they go to prometheus-client's default registry."""
 
+import math
 import os
 import threading
 from collections import defaultdict
@@ -26,6 +27,7 @@ _LEADS_UNTIL = "leader_election_leads_until_timestamp_seconds"
 _BUCKETS = (0.001, 0.005, 0.025, 0.1, 0.5, 1, 2.5, 5, 10, 20, 30, 60, 300, 900, 3600)
 _SHARED_LABELS = {"lock": "_locks", "semaphore": "_semaphores", "job": "_jobs"}
 _MAX_LABELS = 500
+_OTHER_JOBS = ("_other", "_other")
 _END_REASONS = ("released", "expired", "taken", "overrun")
 _RUN_OUTCOMES = ("succeeded", "failed", "timed out", "crashed", "cancelled", "missed")
 
@@ -36,7 +38,8 @@ class Metrics:
     You need it only to choose the registry or the labels. Among the `listeners`, it replaces the default metrics.
 
     Elections and partitions are labelled with their name. All locks share the label "_locks", since you may have one
-    for each order; likewise "_semaphores" and "_jobs". Beyond 500 labels, new ones count as "_other".
+    for each order; likewise "_semaphores" and "_jobs". Beyond 500 labels, new ones count as "_other". Jobs
+    have a limit of 500 of their own, and those beyond it have no timestamps.
 
     Args:
         registry: where to register the metrics.
@@ -60,7 +63,7 @@ class Metrics:
 
     def __call__(self, event: events.Event, /) -> None:
         """Count an event."""
-        if isinstance(event, (events.JobScheduled, events.JobEnded)):
+        if isinstance(event, (events.JobScheduled, events.JobUnscheduled, events.JobEnded)):
             self._families.count_job(event)
         elif shared := _SHARED_LABELS.get(event.kind):
             self._families.series(self._label(event.name) if self._label else shared).count(event)
@@ -122,6 +125,7 @@ class _Families(Collector):
             message = f"PROMETHEUS_MULTIPROC_DIR={directory!r} is not a directory: create it before the workers start"
             raise ConfigurationError(message, reason="metrics")
         self._series: dict[tuple[str, bool], _Series] = {}
+        self._jobs: set[tuple[str, str]] = set()
         self._own = own = CollectorRegistry()
 
         counter = partial(Counter, labelnames=["name"], registry=own)
@@ -145,7 +149,10 @@ class _Families(Collector):
         timestamp = partial(Gauge, labelnames=job, registry=own, multiprocess_mode="livemostrecent")
         self._runs = counter("aioelect_job_runs", "Finished runs.", labelnames=[*job, "outcome"])
         self._duration = histogram("aioelect_job_duration_seconds", "Length of attempts.", labelnames=job)
-        self._next_run = timestamp("aioelect_job_next_run_timestamp_seconds", "When the next attempt is due.")
+        # A series for each process, so that one that stops following a job doesn't hide the time that another reports.
+        self._next_run = timestamp(
+            "aioelect_job_next_run_timestamp_seconds", "When the next attempt is due.", multiprocess_mode="liveall"
+        )
         self._last_success = timestamp("aioelect_job_last_success_timestamp_seconds", "When a run last succeeded.")
         try:
             registry.register(self)
@@ -168,20 +175,37 @@ class _Families(Collector):
                 self._series[label, election] = (_ElectionSeries if election else _Series)(self, label)
             return self._series[label, election]
 
-    def count_job(self, event: events.JobScheduled | events.JobEnded) -> None:
-        labels = event.scheduler, event.job
-        if isinstance(event, events.JobScheduled):
-            for outcome in _RUN_OUTCOMES:
-                self._runs.labels(*labels, outcome)  # starts at 0, or `increase()` would miss the first run
-            self._duration.labels(*labels)
-            self._next_run.labels(*labels).set(event.next_run.timestamp())
-            if event.last_success:
-                self._last_success.labels(*labels).set(event.last_success.timestamp())
-        else:
+    def count_job(self, event: events.JobScheduled | events.JobUnscheduled | events.JobEnded) -> None:
+        labels = self._job_labels(event.scheduler, event.job)
+        if isinstance(event, events.JobEnded):
             if event.final:
                 self._runs.labels(*labels, event.outcome).inc()
             if event.duration is not None:
                 self._duration.labels(*labels).observe(event.duration)
+        elif labels != _OTHER_JOBS:  # one timestamp can't stand for many jobs
+            # NaN, since multi-process mode can't remove a series. PromQL's `max` ignores it, and it exceeds no limit.
+            next_run = math.nan
+            if isinstance(event, events.JobScheduled):
+                if not event.paused:
+                    next_run = event.next_run.timestamp()
+                if event.last_success:
+                    self._last_success.labels(*labels).set(event.last_success.timestamp())
+            self._next_run.labels(*labels).set(next_run)
+
+    def _job_labels(self, scheduler: str, job: str) -> tuple[str, str]:
+        labels = scheduler, job
+        with _mutex:
+            if labels not in self._jobs and len(self._jobs) >= _MAX_LABELS:
+                labels = _OTHER_JOBS
+            if labels in self._jobs:
+                return labels
+            self._jobs.add(labels)
+        if labels == _OTHER_JOBS:
+            logger.warning('metrics count jobs beyond %d as "_other", and show no next run for them', _MAX_LABELS)
+        for outcome in _RUN_OUTCOMES:
+            self._runs.labels(*labels, outcome)  # starts at 0, or `increase()` would miss the first run
+        self._duration.labels(*labels)
+        return labels
 
 
 class _Series:

@@ -2,12 +2,13 @@
 
 import asyncio
 import re
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from aioelect import Elector, FencedLock, Run, Scheduler, Semaphore, Term
+from aioelect import Elector, FencedLock, Run, Scheduler, Semaphore, Term, events
 from aioelect.metrics import Metrics, MultiProcessCollector
 from aioelect.testing import Faults, MemoryStore, pause, virtual_time
 from support.processes import Child
@@ -17,6 +18,10 @@ from support.virtual import forever, ignore_cancellation
 class Registry(CollectorRegistry):
     def get(self, metric: str, name: str = "a", **labels: str) -> float | None:
         return self.get_sample_value(f"leader_election_{metric}", {"name": name, **labels})
+
+    def next_runs(self) -> list[float]:
+        samples = [sample for metric in self.collect() for sample in metric.samples if "next_run" in sample.name]
+        return [sample.value for sample in samples if sample.value > 0]  # as in the alert
 
     def labels(self) -> set[str]:
         return {sample.labels["name"] for metric in self.collect() for sample in metric.samples}
@@ -107,11 +112,88 @@ async def test_jobs(registry: Registry) -> None:
     async with scheduler.running():
         await scheduler.request_run("work")
         await asyncio.sleep(60)
+        next_run = get("next_run_timestamp_seconds")
     status = (await scheduler.status())["work"]
     assert (get("runs_total", outcome="succeeded"), get("runs_total", outcome="failed")) == (1, 0)
     assert get("duration_seconds_sum") == pytest.approx(4, abs=0.1)
-    assert status.next_run and get("next_run_timestamp_seconds") == status.next_run.timestamp()
+    assert status.next_run and next_run == status.next_run.timestamp()
     assert status.last_success and get("last_success_timestamp_seconds") == status.last_success.timestamp()
+
+
+@virtual_time
+async def test_paused_job_has_no_next_run_until_it_is_resumed(registry: Registry) -> None:
+    scheduler = Scheduler(MemoryStore(), "shop", listeners=[Metrics(registry)])
+    scheduler.add(forever, 3e8)
+    async with scheduler.running():
+        await scheduler.pause("forever")
+        await asyncio.sleep(1)
+        assert not registry.next_runs()
+        await scheduler.resume("forever")
+        await asyncio.sleep(1)
+        assert registry.next_runs()
+    assert not registry.next_runs()
+
+
+@virtual_time
+async def test_removed_job_has_no_next_run_even_if_the_store_is_down(registry: Registry) -> None:
+    faults = Faults(MemoryStore())
+    scheduler = Scheduler(faults, "shop", listeners=[Metrics(registry)])
+    scheduler.add(forever, 3e8)
+    async with scheduler.running():
+        await asyncio.sleep(1)
+        faults.partition()
+        await scheduler.remove("forever")
+        await asyncio.sleep(60)
+        assert not registry.next_runs()
+
+
+@virtual_time
+async def test_job_that_is_removed_and_added_again_has_a_next_run(registry: Registry) -> None:
+    faults = Faults(MemoryStore())
+    faults.delay(0.01)
+    scheduler = Scheduler(faults, "shop", listeners=[Metrics(registry)])
+    scheduler.add(forever, 3e8)
+    async with scheduler.running():
+        await asyncio.sleep(1)
+        await scheduler.remove("forever")
+        scheduler.add(forever, 3e8)
+        await asyncio.sleep(60)
+        assert registry.next_runs()
+
+
+def test_jobs_beyond_the_limit_share_a_label(registry: Registry, caplog: pytest.LogCaptureFixture) -> None:
+    metrics, now = Metrics(registry), datetime.now(UTC)
+    for job in map(str, range(600)):
+        metrics(events.JobScheduled(job, "job", "shop", job, now, now, paused=False))
+        metrics(events.JobEnded(job, "job", "shop", job, now, 1, "failed", 1.0, None, final=True))
+    assert (len(registry.labels()), len(registry.next_runs()), len(caplog.records)) == (501, 500, 1)
+    assert registry.get_sample_value(
+        "aioelect_job_runs_total", {"scheduler": "_other", "name": "_other", "outcome": "failed"}
+    ) == pytest.approx(100)
+
+
+FOLLOWER = """
+from datetime import UTC, datetime
+from aioelect.events import JobScheduled, JobUnscheduled
+from aioelect.metrics import Metrics
+
+for job, due in ("moved", 1), ("removed", 2):
+    Metrics()(JobScheduled(job, "job", "shop", job, datetime.fromtimestamp(due, UTC), None, False))
+if os.fork() == 0:
+    Metrics()(JobScheduled("moved", "job", "shop", "moved", datetime.fromtimestamp(3, UTC), None, False))
+    os._exit(0)
+os.wait()
+for job in "moved", "removed":
+    Metrics()(JobUnscheduled(job, "job", "shop", job))
+emit(event="done")
+"""
+
+
+def test_only_workers_that_follow_a_job_report_its_next_run(registry: Registry, tmp_path: Path) -> None:
+    with Child(FOLLOWER, env={"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}) as worker:
+        worker.expect_sync(40, event="done")
+    MultiProcessCollector(registry, str(tmp_path))  # type: ignore[no-untyped-call]
+    assert registry.next_runs() == [3]
 
 
 LEADER = """

@@ -154,6 +154,6 @@ class View:
     def _report(self, record: Record) -> None:
         name, job = self._settings.name, self.job.name
         event = JobScheduled(name, "job", self.scheduler, job, record.next_start, record.last_success, record.paused)
-        if event != self._reported:
+        if event != self._reported and not self.removed:
             self._reported = event
             self._settings.emit(event)

@@ -86,6 +86,7 @@ class Worker:
     async def remove(self) -> None:
         """Pass the job to other instances, and wait for the current attempt, unless that is the caller."""
         self._view.removed = self._owes_announcement = True
+        self._view.report_unscheduled()  # not later: the store may be down, or a job of this name added again
         self._interrupter.stop()
         self.refresh()
         if self._attempt and not (self.term and nesting.works_under(self.term)):

@@ -332,6 +332,7 @@ tests:
       - { series: 'aioelect_job_runs_total{scheduler="shop", name="mail", outcome="failed"}', values: "0x19 1x20" }
       - { series: 'aioelect_job_runs_total{scheduler="shop", name="sync", outcome="crashed"}', values: "_x20 1x20" }
       - { series: 'aioelect_job_runs_total{scheduler="shop", name="well", outcome="succeeded"}', values: "0+1x40" }
+      - { series: 'aioelect_job_runs_total{scheduler="shop", name="well", outcome="cancelled"}', values: "_x18 1+1x22" }
     alert_rule_test:
       - { eval_time: 19m, alertname: AioelectJobFailed }
       - eval_time: 21m
@@ -353,6 +354,9 @@ tests:
       - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="mail", instance="a"}', values: "60x20" }
       - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="well", instance="a"}', values: "60x20" }
       - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="well", instance="b"}', values: "60 86460x19" }
+      - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="mail", instance="b"}', values: "NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN" }
+      - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="paused", instance="a"}', values: "60 NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN" }
+      - { series: 'aioelect_job_next_run_timestamp_seconds{scheduler="shop", name="paused", instance="b"}', values: "0x20" }
     alert_rule_test:
       - { eval_time: 5m, alertname: AioelectJobOverdue }
       - eval_time: 11m

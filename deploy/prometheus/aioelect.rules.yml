@@ -119,10 +119,10 @@ groups:
 
       - alert: AioelectJobFailed
         expr: |
-          sum by (scheduler, name) (increase(aioelect_job_runs_total{outcome!="succeeded"}[15m])) > 0
+          sum by (scheduler, name) (increase(aioelect_job_runs_total{outcome!~"succeeded|cancelled"}[15m])) > 0
           or
           sum by (scheduler, name) (
-            aioelect_job_runs_total{outcome!="succeeded"} unless aioelect_job_runs_total offset 15m
+            aioelect_job_runs_total{outcome!~"succeeded|cancelled"} unless aioelect_job_runs_total offset 15m
           ) > 0
         labels:
           severity: warning
@@ -132,7 +132,8 @@ groups:
 
       - alert: AioelectJobOverdue
         # Instances that wait for the job's lock still report the run that is in hand, so the latest time counts.
-        expr: time() - max by (scheduler, name) (aioelect_job_next_run_timestamp_seconds) > 300
+        # A paused job, and one that an instance no longer follows, is NaN. A forked child reports 0.
+        expr: time() - max by (scheduler, name) (aioelect_job_next_run_timestamp_seconds > 0) > 300
         labels:
           severity: warning
         annotations:
