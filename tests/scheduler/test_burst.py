@@ -1,0 +1,38 @@
+"""Many jobs that are due together, on real servers."""
+
+import time
+from collections import Counter
+from contextlib import AsyncExitStack
+
+import pytest
+
+from aioelect import FencedLock, Run, Scheduler, aclose
+from support.wait import eventually
+
+JOBS = 500
+INTERVAL = 10
+
+
+@pytest.mark.full
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("store", ["server", "postgres"])
+async def test_each_job_runs_once_beside_a_held_lock(store: str, request: pytest.FixtureRequest) -> None:
+    server = request.getfixturevalue(store)
+    url = server if store == "postgres" else server.url
+    runs, due = Counter[str](), (time.time() // INTERVAL + 2) * INTERVAL
+
+    async def work(run: Run) -> None:
+        if run.due.timestamp() == due:
+            runs[run.term.name] += 1
+
+    schedulers = [Scheduler(url, "shop") for _ in range(2)]
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(aclose, url)
+        term = await stack.enter_async_context(FencedLock(url, "held"))
+        for scheduler in schedulers:
+            for number in range(JOBS):
+                scheduler.add(work, INTERVAL, name=f"job-{number}", missed="catch_up")  # a slow machine skips no run
+            await stack.enter_async_context(scheduler.running())
+        await eventually(lambda: len(runs) == JOBS, 120)
+        assert term.is_valid
+    assert set(runs.values()) == {1}
