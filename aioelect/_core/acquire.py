@@ -42,16 +42,28 @@ class _Acquisition:
         self._queue = queue
         self._retry = retry
         self._store = settings.store if settings.permits is None else any_permit(settings.store, settings.permits)
-        owner, identity = secrets.token_hex(16), settings.current_identity()
-        self._claim = Claim(settings.name, owner, settings.ttl, identity, waiter, settings.metadata, settings.announce)
+        self._waiter = waiter
+        self._built_claim: Claim | None = None
         self._maybe_applied = 0  # requests that may have left a lock, or a place in the store's queue
         self._sent_at = -math.inf  # of the latest request
         self._holder_expires_at = math.inf
 
+    @property
+    def _claim(self) -> Claim:
+        """Built only after admission, since its system calls would add up while a burst of tasks blocks the loop."""
+        if self._built_claim is None:
+            settings, owner = self._settings, secrets.token_hex(16)
+            identity, metadata = settings.current_identity(), settings.metadata
+            self._built_claim = Claim(
+                settings.name, owner, settings.ttl, identity, self._waiter, metadata, settings.announce
+            )
+        return self._built_claim
+
     async def run(self, give_up_at: float) -> LockTerm:
         """Ask until the lock is granted, and begin the term."""
         try:
-            granted = await self._wait_for_grant(give_up_at)
+            answer = await self._ask_until_answered(give_up_at)
+            granted = answer if isinstance(answer, Granted) else await self._wait_for_grant(answer, give_up_at)
             self._queue.note(Held(self._claim.ttl, self._claim.identity))
             source = self._settings.tokens
             token = granted.token if source is None else await self._fetch_token(source)
@@ -68,10 +80,10 @@ class _Acquisition:
         vacant = clock.now() - self._holder_expires_at
         return vacant + self._claim.ttl if vacant >= 0 else None
 
-    async def _wait_for_grant(self, give_up_at: float) -> Granted:
+    async def _wait_for_grant(self, answer: Granted | Held, give_up_at: float) -> Granted:
         claim, alarm, extended = self._claim, None, False
         with ExitStack() as watching:
-            while isinstance(answer := await self._ask_until_answered(give_up_at), Held):
+            while isinstance(answer, Held):
                 self._queue.note(answer)
                 self._holder_expires_at = clock.now() + answer.remaining if answer.identity else math.inf
                 pause = answer.remaining + timing.EXPIRY_LAG
@@ -83,6 +95,7 @@ class _Acquisition:
                     alarm = Alarm()
                     watching.enter_context(self._store.watch(claim.name, alarm.wake_within, waiter=claim.waiter))
                 await alarm.sleep(min(pause, claim.ttl + timing.EXPIRY_LAG, give_up_at - clock.now()))
+                answer = await self._ask_until_answered(give_up_at)
         return answer
 
     async def _ask_until_answered(self, give_up_at: float) -> Granted | Held:
@@ -109,7 +122,7 @@ class _Acquisition:
 
     async def _undo(self) -> None:
         """Leave both queues, and release the lock in case it was granted without our knowledge."""
-        keep_turn = self._queue.leave(self._claim.waiter, held=False)
+        keep_turn = self._queue.leave(self._waiter, held=False)
         if self._maybe_applied:
             await Release(self._settings, self._store, self._claim, again=keep_turn).run()
 
