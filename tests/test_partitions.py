@@ -7,7 +7,7 @@ import pytest
 
 from aioelect import ConfigurationError, Partition, Partitions
 from aioelect.testing import Faults, MemoryStore, virtual_time
-from support.virtual import forever, ignore_cancellation
+from support.virtual import forever, ignore_cancellation, stopwatch
 
 
 class Group(AsyncExitStack):
@@ -209,3 +209,17 @@ async def test_cancelling_all_tasks_after_stop_waits_for_the_consumers() -> None
 async def test_sync_consumer() -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("later", [5, 600])
+@virtual_time
+async def test_past_failures_give_a_crash_looping_instance_no_partitions(later: float) -> None:
+    async with Group() as group:
+        elapsed, veteran = stopwatch(), Partitions(Faults(group.store), "a", count=12)
+        await group.enter_async_context(veteran.running(lambda each: (group.consume if elapsed() > 15 else fail)(each)))
+        await asyncio.sleep(15 + later)
+        for _ in range(10):
+            await group.join(faults := Faults(group.store))
+            faults.partition()
+        await asyncio.sleep(1)
+        assert len(veteran.held) == 12

@@ -43,7 +43,9 @@ class Campaign:
         """Return for how many seconds this instance has kept failing to acquire the lock or to run the work."""
         if self.term and self.term.overran:
             return math.inf
-        return max(self._last_failure_at - self._first_failure_at, clock.now() - self._retry.failing_since)
+        recovered = clock.now() - self._last_failure_at > self._settings.ttl / 2
+        work_failing_for = 0.0 if recovered else self._last_failure_at - self._first_failure_at
+        return max(work_failing_for, clock.now() - self._retry.failing_since)
 
     def terms(self) -> list[LockTerm]:
         """Return the current term, if there is one."""

@@ -22,7 +22,7 @@ def balance(roster: Roster) -> None:
         return
     count = min(member.data["count"] for member in members.values())
     shares = {key: [n for n in member.data.get("partitions", ()) if n < count] for key, member in members.items()}
-    eligible = [key for key, member in members.items() if member.proven] or list(members)
+    eligible = _eligible(roster)
     share, extra = divmod(count - sum(len(shares[key]) for key in members.keys() - eligible), len(eligible))
     eligible.sort(key=lambda key: (-len(shares[key]), key))
     quotas = {key: share + (rank < extra) for rank, key in enumerate(eligible)}
@@ -57,10 +57,15 @@ def partitions_of(roster: Roster, key: str) -> set[int]:
         keys = declined.get(str(number), [])
         if owner not in keys:
             return owner
-        willing = roster.members.keys() - keys
+        willing = set(_eligible(roster)).difference(keys)
         if not willing:  # it fails everywhere, so they take turns until it works somewhere
             return keys[0]
         return max(willing, key=lambda other: (other not in failing, roster.rank(other, str(number))))
 
     shares = [(number, owner) for owner, member in roster.members.items() for number in member.data["partitions"]]
     return {number for number, owner in shares if server(number, owner) == key}
+
+
+def _eligible(roster: Roster) -> list[str]:
+    """Return the members that may be given more partitions."""
+    return [key for key, member in roster.members.items() if member.proven] or list(roster.members)

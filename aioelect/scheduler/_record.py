@@ -63,6 +63,7 @@ class Record(_Part):
     candidates: tuple[str, ...] = ()  # the two members that follow the job, in order of rank
     failed_on: str | None = None  # the member that made the latest failed attempt
     proposal: Proposal | None = None
+    covered: tuple[datetime, ...] = ()  # due times that were run since the proposal, which must not catch up on them
     generation: str | None = None  # changes with each `forget()`
 
     @property

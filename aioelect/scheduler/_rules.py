@@ -16,6 +16,7 @@ _REPEATS_AFTER_CRASHES = 3  # the job itself may be what kills its process
 _SUSPECT_AFTER_CRASHES = 2
 _MAX_DOUBLINGS = 6
 _MAX_ERROR_LENGTH = 300
+_MAX_COVERED = 500
 _MAX_SKEW = 60.0  # seconds between the clocks of two instances
 
 
@@ -91,6 +92,8 @@ def begin(job: Job, record: Record, now: datetime, identity: str, token: int | N
         return replace(record, attempt=replace(first_attempt, due=record.repeats[0]), repeats=record.repeats[1:])
     unjittered_now = now - timedelta(seconds=record.jitter)
     due = record.next_due if job.catch_up else latest(job.schedule, unjittered_now)
+    if record.proposal and job.catch_up:
+        record = replace(record, covered=(*record.covered, due)[-_MAX_COVERED:])
     record = _move_cursor(job, replace(record, attempt=replace(first_attempt, due=due)), max(record.cursor, due))
     if job.misfire_grace is not None and (late := (unjittered_now - due).total_seconds()) > job.misfire_grace:
         error = f"it would have started {late:.0f} s late, and misfire_grace is {job.misfire_grace:g} s"
@@ -145,7 +148,9 @@ def _describe(error: BaseException) -> str:
 
 def _move_cursor(job: Job, record: Record, cursor: datetime) -> Record:
     """A cursor that has moved backwards may meet runs that have already happened, so those are skipped."""
+    begun = {*record.covered, record.attempt.due} if record.attempt else set(record.covered)
     next_due = job.schedule.after(cursor)
-    while _history.contains(record.history, next_due) or (record.attempt and record.attempt.due == next_due):
+    while next_due in begun or _history.contains(record.history, next_due):
         next_due = job.schedule.after(next_due)
-    return replace(record, cursor=cursor, next_due=next_due)
+    covered = tuple(due for due in record.covered if record.proposal or due > cursor)
+    return replace(record, cursor=cursor, next_due=next_due, covered=covered)

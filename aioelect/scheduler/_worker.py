@@ -129,6 +129,8 @@ class Worker:
         if self._stale or self._attempt or not view.latest or view.seconds_until_due(view.latest.record) > 0:
             await self._read()
         if view.removed:
+            if self._owes_announcement:  # it was removed during that read
+                return 0.0
             self._poller.stop()
             return math.inf
         assert view.latest is not None

@@ -226,6 +226,23 @@ async def test_a_removed_job_passes_to_the_last_instance_that_has_it(jobs: int) 
 
 
 @from_midnight
+async def test_a_job_that_is_removed_during_a_read_passes_to_another_instance() -> None:
+    async with Fleet(interval=30) as fleet:
+        first = [await fleet.join() for _ in range(2)]
+        await asyncio.sleep(11)
+        await fleet.join()  # it stands by, since it is on probation
+        for scheduler in first:
+            fleet.networks[scheduler].delay(0.1)
+        await Scheduler(fleet.store, "shop").pause("job-0")
+        await Scheduler(fleet.store, "shop").resume("job-0")
+        await asyncio.sleep(0.15)
+        for scheduler in first:
+            await scheduler.remove("job-0")
+        await asyncio.sleep(2)
+        assert (await scheduler.status())["job-0"].assigned_to == "pod-2"
+
+
+@from_midnight
 async def test_a_replaced_schedule_comes_into_force_when_the_last_instance_has_it() -> None:
     async with Fleet(interval=1000) as fleet:
         for scheduler in [await fleet.join() for _ in range(4)]:

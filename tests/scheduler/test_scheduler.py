@@ -106,6 +106,16 @@ async def test_a_deploy_that_is_rolled_back_costs_the_old_schedule_no_run(caplog
 
 
 @from_midnight
+async def test_a_long_deploy_repeats_no_run_that_both_schedules_have() -> None:
+    shop = Shop()
+    async with shop.instance(schedule=5, missed="catch_up").running() as old:
+        await asyncio.sleep(1)
+        asyncio.get_running_loop().call_later(151, old.stop)
+        await shop.run_for(175, schedule=10, missed="catch_up")
+    assert shop.dues == [*range(5, 151, 5), 160, 170]
+
+
+@from_midnight
 async def test_different_schedules_do_not_add_up() -> None:
     shop = Shop(lambda _: asyncio.sleep(0))
     async with AsyncExitStack() as stack:
