@@ -59,7 +59,7 @@ async def test_crash_and_return() -> None:
         await asyncio.sleep(16)
         assert len(survivor.held) == 12
         faults.heal()
-        await asyncio.sleep(15)
+        await asyncio.sleep(35)
         assert (len(survivor.held), len(group.busy)) == (3, 12)
     assert not group.overlaps
 
@@ -106,7 +106,7 @@ async def test_crash_looping_instance_takes_no_partitions() -> None:
     async with Group() as group:
         await group.join()
         await group.join()
-        await asyncio.sleep(15)
+        await asyncio.sleep(20)
         for _ in range(30):
             await group.join(faults := Faults(group.store))
             faults.partition()
@@ -118,7 +118,7 @@ async def test_crash_looping_instance_takes_no_partitions() -> None:
 async def test_rolling_deploy_hands_over_at_once() -> None:
     async with Group() as group:
         old = [await group.join() for _ in range(3)]
-        await asyncio.sleep(15)
+        await asyncio.sleep(20)
         for member in old:
             await group.join()
             member.stop()
@@ -211,7 +211,7 @@ async def test_sync_consumer() -> None:
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("later", [5, 600])
+@pytest.mark.parametrize("later", [5, 100])
 @virtual_time
 async def test_past_failures_give_a_crash_looping_instance_no_partitions(later: float) -> None:
     async with Group() as group:

@@ -27,7 +27,9 @@ from aioelect._group.roster import Member, Roster
 from aioelect._util import clock
 from aioelect.errors import LeaseLost, NotAcquired, StoreError
 
-_PROBATION = 2 / 3  # of a ttl, so a healthy newcomer is proven before the slot of a crashed one has expired
+# In ttls. An instance that keeps crashing must not be proven again before its previous slot has expired, or its work
+# would pass from one dead incarnation to the next.
+_PROBATION = 1.1
 _CUT_OFF_AFTER = 1 / 2  # of a ttl
 
 

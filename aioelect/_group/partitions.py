@@ -33,7 +33,7 @@ class Partitions(Service):
 
     Each partition has its own task, lock ("orders:0", "orders:1", ...) and tokens. As with Kafka's sticky assignor, a
     partition moves only when it has to: at once when an instance leaves, and within a ttl after a crash. A new instance
-    gets its share after it has stayed alive for 2/3 ttl, so one that keeps crashing takes nothing from the others.
+    gets its share after it has stayed alive for 1.1 ttl, so one that keeps crashing takes nothing from the others.
 
     Args:
         count: 1 to 1024. If instances disagree during a deploy, the smaller number applies.

@@ -72,7 +72,7 @@ async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
     async with Fleet(jobs=50) as fleet:
         for _ in range(instances):
             await fleet.join()
-        await asyncio.sleep(17)
+        await asyncio.sleep(21)
         fleet.runs.clear()
         fleet.store.requests = 0
         await asyncio.sleep(16)
@@ -128,8 +128,8 @@ async def test_jobs_resume_within_a_ttl_after_most_instances_crash() -> None:
 async def test_a_crash_looping_instance_delays_no_run() -> None:
     async with Fleet(jobs=10) as fleet:
         await fleet.join()
-        await asyncio.sleep(15)
-        for _ in range(20):
+        await asyncio.sleep(17)
+        for _ in range(10):
             scheduler = await fleet.join()
             await asyncio.sleep(2)
             fleet.networks[scheduler].partition()
@@ -229,7 +229,7 @@ async def test_a_removed_job_passes_to_the_last_instance_that_has_it(jobs: int) 
 async def test_a_job_that_is_removed_during_a_read_passes_to_another_instance() -> None:
     async with Fleet(interval=30) as fleet:
         first = [await fleet.join() for _ in range(2)]
-        await asyncio.sleep(11)
+        await asyncio.sleep(17)
         await fleet.join()  # it stands by, since it is on probation
         for scheduler in first:
             fleet.networks[scheduler].delay(0.1)

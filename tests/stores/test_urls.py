@@ -124,6 +124,7 @@ def test_prefix_is_rejected_by_a_store_that_has_none(url: str) -> None:
         ("redis+sentinel://host?sentinel_password=secret", "SERVICE"),
         ("redis+cluster://:secret@host:6379/1", "cluster"),
         ("etcd://host?password=secret", "USER:PASSWORD@"),
+        ("redis://me:secret", "USER:PASSWORD@"),
         ("etcd://me:secret", "USER:PASSWORD@"),
         ("sqlite://locks.db", "sqlite:////ABSOLUTE/PATH"),
         ("sqlite:///locks.db?password=secret", "sqlite:////ABSOLUTE/PATH"),

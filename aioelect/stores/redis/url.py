@@ -22,7 +22,9 @@ def client_from_url(url: str) -> Redis | RedisCluster:
     try:
         _client(masked(url))  # first, so that the error can't quote part of a password
     except _ERRORS as error:
-        raise ConfigurationError(f"store is not a valid Redis URL: {error}", reason="store") from None
+        # Without "@host", what urllib takes for the port and quotes is the password.
+        detail = "expected [USER:PASSWORD@]HOST[:PORT] with a numeric port" if "Port " in str(error) else error
+        raise ConfigurationError(f"store is not a valid Redis URL: {detail}", reason="store") from None
     try:
         return _client(url)
     except _ERRORS:

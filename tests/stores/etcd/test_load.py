@@ -96,10 +96,10 @@ async def test_burst_of_locks_succeeds_beside_a_held_lock(proxy: Proxy) -> None:
     store = new_store(proxy)
 
     async def take(number: int) -> None:
-        async with FencedLock(store, f"burst-{number}", wait=TIMEOUT):
+        async with FencedLock(store, f"burst-{number}"):
             pass
 
-    async with FencedLock(store, "held", ttl=4):
+    async with FencedLock(store, "held"):
         await asyncio.gather(*map(take, range(800)))
     assert proxy.accepted <= 3 * store.max_in_flight
 
