@@ -28,10 +28,14 @@ async def jobs(store: Store, name: str, job: str | None, as_json: bool) -> None:
     if not statuses:
         raise click.ClickException(f"this store has no jobs of a scheduler named {name!r}")
     if as_json:
-        fields = {job: dataclasses.asdict(status) for job, status in statuses.items()}
+        fields = {job: _as_json(status) for job, status in statuses.items()}
         click.echo(json.dumps(fields, default=datetime.isoformat))
     else:
         _print_jobs(statuses)
+
+
+def _as_json(status: JobStatus) -> dict[str, object]:
+    return dataclasses.asdict(status) | {"last_run": status.last_run and dataclasses.asdict(status.last_run)}
 
 
 def _print_jobs(statuses: dict[str, JobStatus]) -> None:

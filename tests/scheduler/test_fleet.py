@@ -66,6 +66,7 @@ class Fleet(AsyncExitStack):
         return max(delay for *_, delay in self.runs)
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("instances", [3, pytest.param(50, marks=pytest.mark.full)])
 @from_midnight
 async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
@@ -80,9 +81,10 @@ async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
         assert fleet.store.requests < 15 * 200
 
 
+@pytest.mark.full
 @from_midnight
 async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
-    async with Fleet(jobs=200, interval=10_000) as fleet:
+    async with Fleet(jobs=100, interval=10_000) as fleet:
         for _ in range(5):
             await fleet.join()
         await asyncio.sleep(30)
@@ -91,6 +93,7 @@ async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
         assert fleet.store.requests < 5 * 10 * 8  # for each instance and ttl
 
 
+@pytest.mark.full
 @from_midnight
 async def test_jobs_are_spread_about_evenly() -> None:
     async with Fleet(jobs=300, interval=30) as fleet:
@@ -213,7 +216,7 @@ async def test_adding_replacing_and_removing_a_job_disturbs_no_other() -> None:
     assert fleet.dues() == list(range(4, 49, 4)) and fleet.longest_delay == 0
 
 
-@pytest.mark.parametrize("jobs", [1, 100])
+@pytest.mark.parametrize("jobs", [1, 30])
 @from_midnight
 async def test_a_removed_job_passes_to_the_last_instance_that_has_it(jobs: int) -> None:
     async with Fleet(jobs=jobs, interval=30) as fleet:

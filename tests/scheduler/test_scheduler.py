@@ -35,6 +35,7 @@ async def test_each_run_happens_once_and_on_time() -> None:
     assert starts == [100, 200, 300]
 
 
+@pytest.mark.full
 @from_midnight
 async def test_a_year_of_nights() -> None:
     shop = Shop(ttl=DAY)

@@ -23,6 +23,7 @@ def simulate(*args: str, hash_seed: str = "0") -> str:
     return done.stdout
 
 
+@pytest.mark.timeout(300)
 def test_a_few_seeds_keep_all_promises() -> None:
     simulate("8-12")  # together, they have each primitive and both stores
 

@@ -138,7 +138,7 @@ async def test_only_elections_are_announced(own_server: Server) -> None:
     store = RedisStore(own_server.client())
     await take(store, "lock")
     assert "cmdstat_publish" not in own_server.info("commandstats")
-    await ask(store, new_claim("election")._replace(metadata="{}"))
+    await ask(store, new_claim("election")._replace(announce=True))
     assert "cmdstat_publish" in own_server.info("commandstats")
 
 
