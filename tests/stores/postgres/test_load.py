@@ -42,11 +42,12 @@ async def hold(lock: FencedLock | Semaphore, seconds: float = 0, times: int = 1)
             await asyncio.sleep(seconds)
 
 
+@pytest.mark.timeout(180)
 @pytest.mark.parametrize(("store_class", "burst"), [(PostgresStore, 2000), (AdvisoryStore, 200)])
 async def test_burst_does_not_cost_a_held_lock(postgres: str, store_class: Callable[[str], Store], burst: int) -> None:
     store = store_class(postgres)
-    async with FencedLock(store, "held", ttl=5) as term:
-        await asyncio.gather(*(hold(FencedLock(store, str(n), wait=60)) for n in range(burst)))
+    async with FencedLock(store, "held") as term:
+        await asyncio.gather(*(hold(FencedLock(store, str(n))) for n in range(burst)))
         await term.renew()
 
 

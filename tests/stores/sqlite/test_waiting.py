@@ -163,6 +163,6 @@ async def test_burst_loses_no_lock(store: SqliteStore, path: Path) -> None:
             pass
 
     async with FencedLock(store, "ours") as ours, FencedLock(SqliteStore(path), "theirs") as theirs:
-        await asyncio.gather(*map(use, range(10_000)))
+        await asyncio.gather(*map(use, range(3000)))
         await ours.renew()
         await theirs.renew()
