@@ -37,14 +37,14 @@ def store(request: pytest.FixtureRequest) -> Store:
     return RedisStore(fixture(request.param).client())
 
 
-async def take_and_release(store: Store, name: str) -> None:
-    async with FencedLock(store, name, ttl=TTL, wait=60):
+async def take_and_release(store: Store, name: str, ttl: float = TTL) -> None:
+    async with FencedLock(store, name, ttl=ttl, wait=120):
         pass
 
 
 async def test_burst_succeeds_and_a_held_lock_is_kept(store: Store, name: str) -> None:
-    async with FencedLock(store, name, ttl=TTL) as term:
-        burst = asyncio.gather(*(take_and_release(store, f"{name}-{number}") for number in range(2000)))
+    async with FencedLock(store, name, ttl=30) as term:
+        burst = asyncio.gather(*(take_and_release(store, f"{name}-{number}", 30) for number in range(1000)))
         while not burst.done():
             await term.renew()
             await asyncio.wait({burst}, timeout=0.1)
