@@ -16,9 +16,9 @@ from support.servers import Server
 def idle(quick: bool) -> Rows:
     """An idle waiter.
 
-    The commands that it sends in four ttls of 5 s, while the lock stays held. Aim: about one each ttl.
+    The commands that it sends in two ttls of 5 s, while the lock stays held. Aim: about one each ttl.
     """
-    ttl, seconds = (5, 0.5) if quick else (5, 20)
+    ttl, seconds = (5, 0.5) if quick else (5, 10)
     with ExitStack() as stack:
         ports = {library: stack.enter_context(Server()).port for library in LIBRARIES}
         counts = in_processes(*(partial(_count_commands, name, port, ttl, seconds) for name, port in ports.items()))
@@ -49,10 +49,10 @@ async def _count_commands(library: str, port: int, ttl: int, seconds: float) -> 
 def held(quick: bool) -> Rows:
     """Many held locks.
 
-    One process holds them for two ttls of 15 s. The memory includes the task that holds each. Aim: none lost, 6 KiB
-    each, and at most 25% of a core.
+    One process holds them for 20 s, with a ttl of 15 s. The memory includes the task that holds each. Aim: none lost,
+    6 KiB each, and at most 25% of a core.
     """
-    count, seconds = (100, 0.5) if quick else (10_000, 2 * TTL)
+    count, seconds = (100, 0.5) if quick else (10_000, 20)
     with Server() as server:
         [(lost, memory, cpu)] = in_processes(partial(_hold, server.port, count, seconds))
     yield "locks", "lost", "memory each", "share of a core"

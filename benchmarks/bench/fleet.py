@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from aioelect import Elector, Interval, Partitions, Run, Scheduler
-from bench.harness import Rows, in_fresh_process, ms
+from bench.harness import Rows, ms, on_all_cores
 from simulation.cluster import Cluster
 from simulation.instance import Instance, Workload
 from simulation.workloads import work
@@ -28,12 +28,12 @@ def fleet(quick: bool) -> Rows:
     group with 128 partitions, or 50 jobs that each run for 1 s every 10 s. Requests are counted for two ttls in the
     steady state. Then a working instance is killed, and the takeover lasts until others have begun all of its work.
     """
-    sizes = {_election: [10, 100, 1000], _partitions: [10, 100], _jobs: [10, 100]}
+    sizes = {_election: [10, 100, 1000], _partitions: [10, 30], _jobs: [10, 30]}
     yield "workload", "instances", "requests per second", "for each instance", "takeover"
-    for workload, counts in sizes.items():
-        for count in [3] if quick else counts:
-            rate, takeover = in_fresh_process(partial(_simulate, Workload(workload), partial(_measure, count=count)))
-            yield workload.__name__.strip("_"), f"{count:,}", f"{rate:,.1f}", f"{rate / count:.2f}", f"{takeover:.1f} s"
+    cases = [(workload, count) for workload, counts in sizes.items() for count in ([3] if quick else counts)]
+    results = on_all_cores([partial(_simulate, Workload(each), partial(_measure, count=n)) for each, n in cases])
+    for (workload, count), (rate, takeover) in zip(cases, results, strict=True):
+        yield workload.__name__.strip("_"), f"{count:,}", f"{rate:,.1f}", f"{rate / count:.2f}", f"{takeover:.1f} s"
 
 
 async def _election(instance: Instance) -> None:
@@ -98,8 +98,9 @@ def deploy(quick: bool) -> Rows:
     same runs in the steady state, until a ttl after the deploy. Aim: under 15 requests for each run before it.
     """
     yield "instances", "jobs", "requests for each run", "extra requests", "for each instance replaced", "longest delay"
-    for count, jobs in [(2, 5)] if quick else [(3, 50), (10, 50), (50, 50)]:
-        per_run, extra, delay = in_fresh_process(partial(_simulate_deploy, count, jobs))
+    counts, jobs = ([2], 5) if quick else ([50, 10, 3], _JOBS)
+    results = on_all_cores([partial(_simulate_deploy, count, jobs) for count in counts])
+    for count, (per_run, extra, delay) in zip(counts, results, strict=True):
         yield str(count), str(jobs), f"{per_run:.1f}", f"{extra:,.0f}", f"{extra / count:,.0f}", ms(delay)
 
 
@@ -126,7 +127,7 @@ def _simulate_deploy(count: int, jobs: int) -> tuple[float, float, float]:
         await asyncio.sleep(_TTL)
         delays.clear()
         before = server.requests
-        await asyncio.sleep(2 * _TTL)
+        await asyncio.sleep(_TTL)
         per_run = (server.requests - before) / len(delays)
 
         delays.clear()

@@ -45,6 +45,12 @@ def in_fresh_process(function: Callable[[], T]) -> T:
         return pool.submit(function).result()
 
 
+def on_all_cores(functions: Sequence[Callable[[], T]]) -> list[T]:
+    """Call functions whose speed doesn't matter in other processes, and return their results."""
+    with ProcessPoolExecutor(mp_context=_FORK) as pool:
+        return [future.result() for future in [pool.submit(function) for function in functions]]
+
+
 @contextmanager
 def in_background(main: Main[object]) -> Iterator[None]:
     """Run an async function in a fresh process, and kill that at the end of the block."""

@@ -76,8 +76,8 @@ def _report(names: list[str], quick: bool) -> Iterator[str | Chart]:
     if "grelmicro" not in LIBRARIES:
         yield "**grelmicro is left out, because it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n"
     yield "The server is on loopback. Where it is 1 ms away, a relay holds each request for that long."
-    yield "The first four cases give medians of three rounds of 0.8 s, in which the libraries take turns."
-    yield "Within a tenth of an aim counts as met."
+    yield "In the first four cases, the libraries take turns in rounds of 0.8 s. With the server 1 ms away, the figures"
+    yield "are medians of three rounds; on loopback there is one round. Within a tenth of an aim counts as met."
     if quick:
         yield "\n**A quick run is smaller than described, and its figures mean nothing.**"
     for name in names:

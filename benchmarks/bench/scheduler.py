@@ -21,10 +21,10 @@ _DAY = 86400
 def scheduler(quick: bool) -> Rows:
     """200 jobs on 3 instances.
 
-    Their runs are spread over 10 s, and then all are idle for a ttl. Aim: they start within 50 ms of their time (p99),
+    Their runs are spread over 10 s, and then all are idle for 5 s. Aim: they start within 50 ms of their time (p99),
     and an idle instance takes under 2% of a core.
     """
-    jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 3, TTL)
+    jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 3, 5)
     first = time.time() + start_up
     times = [first + 0.05 * n for n in range(jobs)]
     with Server() as server:
@@ -55,9 +55,9 @@ def many_jobs(quick: bool) -> Rows:
     """10,000 jobs that are due together.
 
     3 instances have all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do nothing, and
-    are due 25 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
+    are due 40 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
     """
-    count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 25, 60, TTL)
+    count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 40, 60, TTL)
     requests = RawValue(c_longlong)
     runs, delays = RawArray(c_int, count), RawArray(c_double, count)
     finished = multiprocessing.Event()
@@ -81,8 +81,12 @@ def many_jobs(quick: bool) -> Rows:
         due = time.time() + start_up
         for _ in range(3):
             stack.enter_context(in_background(partial(instance, port, due)))
-        time.sleep(max(0.0, due - time.time()))
-        at_start = requests.value
+        at_start, busy_for = 0, 0.0
+        while (left := due - time.time()) > 0.5:
+            time.sleep(0.4)
+            if requests.value - at_start > 50:  # far more than idle instances send
+                busy_for = start_up - left
+            at_start = requests.value
         while not all(runs) and time.time() < due + limit:
             time.sleep(0.2)
         time.sleep(1)  # the last runs are still being recorded
@@ -97,6 +101,7 @@ def many_jobs(quick: bool) -> Rows:
     yield "jobs that ran exactly once", f"{list(runs).count(1):,} of {count:,}"
     yield "delay: median, p99, longest", ", ".join(f"{percentile(started, percent):.1f} s" for percent in (50, 99, 100))
     yield "memory of an instance", f"{growth / 2**20:.0f} MiB, or {growth / count / 1024:.1f} KiB for each job"
+    yield "time to start all instances", f"{busy_for:.0f} s"
     yield "requests to start all instances", f"{at_start / count:.1f} for each job"
     yield "requests for each run", f"{(after_runs - at_start) / count:.1f}"
     yield "requests of all idle instances", f"{idle_rate:.1f} per second"

@@ -75,9 +75,9 @@ def _compare(load: _Load, quick: bool) -> Rows:
     rounds, warm_up, seconds = (1, 0.0, 0.1) if quick else (3, 0.4, 0.8)
     yield "server", "library", "locks/s", "times redis-py", "longest wait"
     with Server() as server, relay(server.port, 0.001) as far_port:
-        for place, port in ("1 ms away", far_port), ("loopback", server.port):
+        for place, port, repeats in ("1 ms away", far_port, rounds), ("loopback", server.port, 1):
             slices: dict[str, list[_Slice]] = {library: [] for library in LIBRARIES}
-            for library in [*LIBRARIES] * rounds:
+            for library in [*LIBRARIES] * repeats:
                 slices[library].append(_measure(library, port, load, warm_up, seconds))
             for library, own in slices.items():
                 ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices["redis-py"], strict=True))
