@@ -115,6 +115,23 @@ async def test_crash_looping_instance_takes_no_partitions() -> None:
 
 
 @virtual_time
+async def test_crashed_newcomers_hide_no_dead_member() -> None:
+    async with Group() as group:
+        await group.join(dead := Faults(group.store))
+        survivor = await group.join()
+        await asyncio.sleep(20)
+        dead.partition()
+        await asyncio.sleep(5)
+        newcomers = Faults(group.store)
+        for _ in range(20):  # with so many, one almost surely comes between those two in the ring
+            await group.enter_async_context(Partitions(newcomers, "a", count=12).running(group.consume))
+            await asyncio.sleep(0.05)
+        newcomers.partition()
+        await asyncio.sleep(10)
+        assert len(survivor.held) == 12
+
+
+@virtual_time
 async def test_rolling_deploy_hands_over_at_once() -> None:
     async with Group() as group:
         old = [await group.join() for _ in range(3)]

@@ -109,7 +109,7 @@ class Membership:
             if joined and term:  # we were taken for dead, and if the store has lost our slot, that would happen again
                 with suppress(LeaseLost):
                     await term.renew()
-            pause = min(await self._check_successor(roster), self._settings.ttl)
+            pause = min(await self._check_successors(roster), self._settings.ttl)
         except StoreError:
             # A member that can renew its slot but can't follow the roster would be given work that it never sees.
             cut_off = clock.now() - self._poller.retry.failing_since > _CUT_OFF_AFTER * self._settings.ttl
@@ -151,22 +151,22 @@ class Membership:
         self._on_roster(roster, joined or self.error is not None)  # the reply to an earlier write may have been lost
         return roster, joined
 
-    async def _check_successor(self, roster: Roster) -> float:
-        """Remove the next member if it is dead. Return the seconds until the next check."""
-        successor = roster.successor(self.key)
-        if successor is None:
-            return math.inf
-        holder = await self._settings.read_holder(self._slot_name(roster.members[successor].slot))
-        if holder is None:
-            await self._update(partial(_remove, successor))
+    async def _check_successors(self, roster: Roster) -> float:
+        """Remove those of our successors that are dead. Return the seconds until the next check."""
+        successors = roster.successors(self.key)
+        slots = [self._slot_name(roster.members[key].slot) for key in successors]
+        holders = await asyncio.gather(*map(self._settings.read_holder, slots))
+        if dead := [key for key, holder in zip(successors, holders, strict=True) if holder is None]:
+            await self._update(partial(_remove, dead))
             return 0.0
-        return math.inf if holder.remaining is None else holder.remaining + timing.EXPIRY_LAG
+        remaining = [holder.remaining for holder in holders if holder and holder.remaining is not None]
+        return min(remaining, default=math.inf) + timing.EXPIRY_LAG
 
     async def _leave(self, term: LockTerm) -> None:
         try:
             with suppress(StoreError, TimeoutError):  # then our predecessor removes us
                 async with asyncio.timeout(timing.RELEASE_TIMEOUT):
-                    await self._update(partial(_remove, self.key))
+                    await self._update(partial(_remove, [self.key]))
         finally:
             await term.end()
 
@@ -183,5 +183,6 @@ class Membership:
         return f"{self._name}:{slot}"
 
 
-def _remove(key: str, roster: Roster) -> None:
-    roster.members.pop(key, None)
+def _remove(keys: list[str], roster: Roster) -> None:
+    for key in keys:
+        roster.members.pop(key, None)

@@ -50,9 +50,18 @@ class Roster:
         }
         return json.dumps(self.data | {"members": members}, sort_keys=True, separators=(",", ":"))
 
-    def successor(self, key: str) -> str | None:
-        """Return the next member in the ring, or None if there is no other."""
-        return min(self.members.keys() - {key}, key=lambda other: (other < key, other), default=None)
+    def successors(self, key: str) -> list[str]:
+        """Return the members whose slots this one watches: the next in the ring, and more if those are newcomers.
+
+        A proven member watches all up to the next proven one. Otherwise a crash-looping instance could hide a dead
+        member behind its incarnations, each of which seems alive for a ttl but watches nobody.
+        """
+        watched = []
+        for other in sorted(self.members.keys() - {key}, key=lambda other: (other < key, other)):
+            watched.append(other)
+            if self.members[other].proven or not self.members[key].proven:
+                break
+        return watched
 
     def rank(self, key: str, item: str) -> tuple[bool, bytes]:
         """Return how strong a member's claim to an item is: proven members first, then by rendezvous hashing."""
