@@ -233,7 +233,7 @@ async def test_sync_consumer() -> None:
 async def test_past_failures_give_a_crash_looping_instance_no_partitions(later: float) -> None:
     async with Group() as group:
         elapsed, veteran = stopwatch(), Partitions(Faults(group.store), "a", count=12)
-        await group.enter_async_context(veteran.running(lambda each: (group.consume if elapsed() > 15 else fail)(each)))
+        await group.enter_async_context(veteran.running(lambda p: group.consume(p) if elapsed() > 15 else fail(p)))
         await asyncio.sleep(15 + later)
         for _ in range(10):
             await group.join(faults := Faults(group.store))

@@ -74,6 +74,11 @@ class Membership:
         """Why the last request failed, if it did."""
         return self._poller.retry.error
 
+    @property
+    def has_slot(self) -> bool:
+        """Whether the other members should consider us alive."""
+        return self._term is not None and self._term.is_valid
+
     def refresh(self) -> None:
         """Read and amend the roster soon."""
         self._poller.wake()

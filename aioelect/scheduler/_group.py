@@ -1,11 +1,11 @@
 """`Group`: what one instance knows about the other instances of its scheduler."""
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable
 
 from aioelect._core.settings import Settings
 from aioelect._group.membership import Membership
 from aioelect._group.roster import Roster
+from aioelect._util.tasks import Signal
 
 _VACANCIES_KEPT = 20
 
@@ -33,13 +33,17 @@ class Group:
         self.membership = Membership(settings, group_name(settings.name), amend=self._amend, on_roster=self._follow)
         self.me = self.membership.key
         self.roster = Roster()
-        self.joined = asyncio.Event()
+        self._updated = Signal()
         self._on_members = on_members
         self._on_vacancies = on_vacancies
         self._absent: set[str] = set()
         self._vacancies_seen: int | None = None
         self._to_announce: set[str] = set()
         self._announcing: set[str] = set()
+
+    async def wait_until_member(self) -> None:
+        """Wait while we are not in the group, since the others would undo each claim that we make to a job."""
+        await self._updated.wait_until(lambda: self.me in self.roster.members and self.membership.has_slot)
 
     def announce_vacancy(self, job: str) -> None:
         """Wake the members that stand by for a job, since they may be counting on us."""
@@ -65,7 +69,7 @@ class Group:
     def _follow(self, roster: Roster, rejoined: bool) -> None:
         self._to_announce -= self._announcing
         previous, self.roster = self.roster, roster
-        self.joined.set()
+        self._updated.notify()
         if rejoined or _ranks(roster) != _ranks(previous):
             self._absent.clear()
             self._on_members()

@@ -102,6 +102,6 @@ class Instance:
                 worker.refresh()
 
     async def _update_index(self) -> float:
-        await self._group.joined.wait()
+        await self._group.wait_until_member()
         await self._index.update(lambda names: names.union(self._workers))
         return _CHECK_INDEX_EVERY

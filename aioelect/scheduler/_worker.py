@@ -150,7 +150,7 @@ class Worker:
 
     async def _read(self) -> None:
         group = self._shared.group
-        await group.joined.wait()
+        await group.wait_until_member()
         async with self._shared.reads:
             self._stale, announce, self._owes_announcement = False, self._owes_announcement, False
             try:

@@ -112,7 +112,7 @@ async def test_held_lock_survives_a_burst(store: RecordStore, proxy: Proxy) -> N
             pass
 
     proxy.request(is_write, times=None).delay(0.1)
-    async with FencedLock(store, "a", ttl=4) as term:
+    async with FencedLock(store, "a") as term:
         await asyncio.gather(*map(take, range(200)))
         assert term.is_valid
     assert len(proxy.connections) <= 40
