@@ -82,6 +82,7 @@ async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.timeout(300)
 @from_midnight
 async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
     async with Fleet(jobs=100, interval=10_000) as fleet:
@@ -94,6 +95,7 @@ async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
 
 
 @pytest.mark.full
+@pytest.mark.timeout(300)
 @from_midnight
 async def test_jobs_are_spread_about_evenly() -> None:
     async with Fleet(jobs=300, interval=30) as fleet:

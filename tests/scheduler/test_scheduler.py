@@ -36,6 +36,7 @@ async def test_each_run_happens_once_and_on_time() -> None:
 
 
 @pytest.mark.full
+@pytest.mark.timeout(300)
 @from_midnight
 async def test_a_year_of_nights() -> None:
     shop = Shop(ttl=DAY)

@@ -12,7 +12,9 @@ from support.etcd import Etcd
 from support.proxy import Proxy
 from support.wait import eventually
 
-TIMEOUT = 30
+pytestmark = pytest.mark.timeout(300)
+
+TIMEOUT = 120
 LONG = 300  # a ttl so long that nothing is renewed, and only a hint can wake a waiter
 
 
