@@ -1,11 +1,17 @@
 """aioelect keeps its promises in simulated deployments. A failure prints its seed and its timeline."""
 
+import itertools
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
+
+from support import soak
+
+BATCH = 20
 
 
 def simulate(*args: str, hash_seed: str = "0") -> str:
@@ -26,6 +32,23 @@ def simulate(*args: str, hash_seed: str = "0") -> str:
 @pytest.mark.timeout(300)
 def test_a_few_seeds_keep_all_promises() -> None:
     simulate("8-12")  # together, they have each primitive and both stores
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first", range(1, 201, BATCH))
+def test_many_seeds_keep_all_promises(first: int) -> None:
+    simulate(f"{first}-{first + BATCH - 1}")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(soak.SECONDS + 600)
+def test_new_seeds_keep_all_promises() -> None:
+    end = time.monotonic() + soak.SECONDS
+    for first in itertools.count(1000 * soak.SEED, 5):
+        print(simulate(f"{first}-{first + 4}"), end="")
+        if not soak.EXPLORING or time.monotonic() > end:
+            break
 
 
 @pytest.mark.full
