@@ -9,7 +9,7 @@ Each name, and each permit of a semaphore, has its own tokens. Always write a gi
 
 from aioelect._core.settings import TokenSource
 from aioelect.fencing._fence import TransactionTimeout, stale_token
-from aioelect.fencing._schema import add_fence_table, fence_table_sql, fence_trigger, token_sequence
+from aioelect.fencing._schema import add_fence_table, fence_table_sql, fence_trigger_sql, token_sequence_sql
 from aioelect.fencing._tokens import Gate, TermLike, refuse_stale
 from aioelect.fencing.postgres import PostgresGuard, PostgresSequence
 from aioelect.fencing.redis import RedisGuard
@@ -26,8 +26,8 @@ __all__ = [
     "TransactionTimeout",
     "add_fence_table",
     "fence_table_sql",
-    "fence_trigger",
+    "fence_trigger_sql",
     "refuse_stale",
     "stale_token",
-    "token_sequence",
+    "token_sequence_sql",
 ]

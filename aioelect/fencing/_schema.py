@@ -40,12 +40,12 @@ CREATE TABLE IF NOT EXISTS {identifier("table", table)} (
 """
 
 
-def token_sequence(sequence: str = "aioelect_token") -> str:
+def token_sequence_sql(sequence: str = "aioelect_token") -> str:
     """Return the SQL that creates the sequence for `PostgresSequence`. A larger CACHE would let tokens fall."""
     return f"CREATE SEQUENCE IF NOT EXISTS {identifier('sequence', sequence)} AS BIGINT CACHE 1 NO CYCLE;\n"
 
 
-def fence_trigger(table: str, column: str = "fence_token") -> str:
+def fence_trigger_sql(table: str, column: str = "fence_token") -> str:
     """Return the SQL for a trigger that rejects any UPDATE that lowers a row's token. It needs PostgreSQL 14.
 
     Its error has the SQLSTATE ZF001; see `stale_token`. A DELETE passes, and so does an UPDATE that sets no token.
