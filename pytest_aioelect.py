@@ -1,7 +1,8 @@
-"""Fixtures for tests of services that use aioelect. They are synchronous, so they work with any async plugin.
+"""pytest fixtures for services that use aioelect. They are synchronous, so they work with any async test plugin.
 
-pytest loads this module in every project that has aioelect installed. That is why it lies beside the package, and
-imports aioelect and redis only when a test asks for a fixture. It has no asserts: PYTEST_DONT_REWRITE.
+pytest loads this module in every project that has aioelect installed. To keep that fast, the module is outside the
+package, and imports aioelect and redis only when a test requests a fixture. The following marker stops pytest from
+rewriting the module: PYTEST_DONT_REWRITE.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def aioelect_store() -> MemoryStore:
-    """An empty store in memory. Pass it wherever a Redis client goes."""
+    """An empty in-memory store. Pass it wherever a store or a Redis client is accepted."""
     from aioelect.stores import MemoryStore  # noqa: PLC0415
 
     return MemoryStore()
@@ -28,11 +29,11 @@ def aioelect_store() -> MemoryStore:
 
 @pytest.fixture
 def aioelect_redis(aioelect_redis_url: str) -> Redis:
-    """A redis.asyncio client for a real server that is empty. It keeps no connection open and needs no closing."""
+    """A redis.asyncio client for a real, empty server. It keeps no connections open, so you don't need to close it."""
     from redis.asyncio import Connection, ConnectionPool, Redis  # noqa: PLC0415
 
     class Pool(ConnectionPool):
-        """Closes each connection after use: an idle one would stay open in the test's event loop."""
+        """Closes each connection after use, because an idle connection would outlive the test's event loop."""
 
         async def release(self, connection: Connection) -> None:  # type: ignore[override,unused-ignore]
             await connection.disconnect()
@@ -43,7 +44,7 @@ def aioelect_redis(aioelect_redis_url: str) -> Redis:
 
 @pytest.fixture
 def aioelect_redis_url(_aioelect_server: str) -> str:
-    """The URL of the embedded server, emptied for this test. Override it to use a server of your own."""
+    """The URL of the embedded server, which is flushed before each test. Override it to use your own server."""
     from redis import Redis  # noqa: PLC0415
 
     with Redis.from_url(_aioelect_server) as redis:

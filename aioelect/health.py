@@ -1,4 +1,4 @@
-"""What `health()` returns, for the liveness and readiness routes of your service."""
+"""The result of `health()`, for use in the liveness and readiness endpoints of your service."""
 
 from dataclasses import asdict, dataclass
 
@@ -10,12 +10,14 @@ class Health:
     """The state of an `Elector`, `Partitions` or `Scheduler`.
 
     Attributes:
-        live: False if only a restart helps: it stopped after an error, or cancelled work doesn't end. An outage of
-            the store doesn't count, since a liveness probe would then restart all instances at once.
-        ready: True if it is working or could take over. Probe this only if your service is useless without it.
-        leading: True while this instance leads, holds a partition or runs a job.
-        running: True from the start to the end, whether or not it leads.
-        problems: what is wrong, in words. Empty when all is well.
+        live: False if the process should be restarted, because the object stopped after an error or cancelled work does
+            not end. A store outage does not affect this field, since a liveness probe would otherwise restart all
+            instances at once.
+        ready: True if this instance is doing the work or is able to take it over. Use this field in a readiness probe
+            only if your service cannot handle requests without the object.
+        leading: True while this instance is the leader, holds a partition or runs a job.
+        running: True from the time the object is started until it stops, whether or not this instance is the leader.
+        problems: a human-readable description of each current problem. It is empty if there are none.
 
     Examples:
         >>> Elector(redis, "scheduler").health().problems
@@ -29,5 +31,5 @@ class Health:
     problems: tuple[str, ...]
 
     def as_dict(self) -> dict[str, bool | tuple[str, ...]]:
-        """Return the fields, for a JSON response."""
+        """Return the fields as a dictionary that can be serialized to JSON."""
         return asdict(self)

@@ -1,4 +1,4 @@
-"""OpenTelemetry spans. Needs the extra `otel`."""
+"""OpenTelemetry tracing for locks, elections and jobs. It requires the `otel` extra."""
 
 import time
 from contextlib import suppress
@@ -17,13 +17,14 @@ __all__ = ["Tracing"]
 
 
 class Tracing:
-    """A listener that makes spans.
+    """A listener that records OpenTelemetry spans.
 
-    `aioelect.acquire` covers the wait for a lock that was granted, and `aioelect.term` the time until its release.
-    Both are children of the span in which you asked for the lock. `aioelect.job` covers one attempt of a job.
+    The `aioelect.acquire` span covers the wait for a lock, and is recorded only if the lock is acquired. The
+    `aioelect.term` span covers the time for which the lock is held. Both are children of the span that was current when
+    the lock was requested. The `aioelect.job` span covers one attempt of a job.
 
     Args:
-        tracer_provider: by default, OpenTelemetry's global one.
+        tracer_provider: the provider that creates the spans. Default: OpenTelemetry's global tracer provider.
 
     Examples:
         >>> from aioelect.tracing import Tracing
@@ -35,17 +36,20 @@ class Tracing:
         self._spans: WeakKeyDictionary[Term, trace.Span] = WeakKeyDictionary()
 
     def span_of(self, term: Term) -> trace.Span:
-        """Return the span of a term that hasn't ended, for `with trace.use_span(tracing.span_of(term))`."""
+        """Return the `aioelect.term` span of a term, or `INVALID_SPAN` if the term has ended.
+
+        To record your own spans as its children, use `with trace.use_span(tracing.span_of(term))`.
+        """
         return self._spans.get(term, trace.INVALID_SPAN)
 
     def __call__(self, event: events.Event, /) -> None:
-        """Trace an event."""
+        """Start, update or end the span that corresponds to an event."""
         match event:
             case events.Acquired(term=term):
                 self._start("aioelect.acquire", event, ago=event.waited).end()
                 span = self._spans[term] = self._start("aioelect.term", event)
                 span.set_attribute("aioelect.identity", term.identity)
-                with suppress(ConfigurationError):  # the store makes no tokens
+                with suppress(ConfigurationError):  # raised if the store does not issue fencing tokens
                     span.set_attribute("aioelect.token", term.token)
             case events.Lost():
                 self.span_of(event.term).add_event("lost")

@@ -1,7 +1,8 @@
-"""An event loop for a process that gevent has patched, where the background thread is only a greenlet.
+"""An event loop for processes that gevent has monkey-patched, in which the background thread is a greenlet.
 
-All greenlets see the running loop, and Django refuses queries while there is one. So this loop stops after each
-iteration, and waits while it is stopped. A real thread is no way out: gevent's locks can hang between two threads.
+A running event loop is visible to all greenlets, and Django rejects synchronous queries while a loop is running. This
+loop therefore stops after each iteration, and waits for I/O while it is stopped. A native thread is not an alternative,
+because gevent's locks can deadlock when two native threads share them.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ _OTHER_LOOP_TIMEOUT = 5.0
 
 
 class GeventLoop(asyncio.SelectorEventLoop):
-    """Lets other greenlets run only between its iterations."""
+    """An event loop that lets other greenlets run only between its iterations."""
 
     def __init__(self) -> None:
         self._deferred = _DeferredSelector(self.stop)
@@ -34,16 +35,17 @@ class GeventLoop(asyncio.SelectorEventLoop):
     def run_forever(self) -> None:
         pid = os.getpid()
         while os.getpid() == pid:  # unlike a thread, a greenlet survives a fork
-            if _another_loop_runs():  # asyncio allows only one in a thread
+            if _another_loop_runs():  # asyncio allows only one running loop per thread
                 gevent.sleep(0.01)
             else:
                 super().run_forever()
                 self._deferred.wait()
-        gevent.event.Event().wait()  # forever: `threading` has forgotten this thread, and would raise at its end
+        # In a forked child, block forever. `threading` no longer tracks this thread, and would raise when it exits.
+        gevent.event.Event().wait()
 
 
 class _DeferredSelector(selectors.PollSelector):
-    """Stops the loop where it would wait, and gives it the events in its next iteration."""
+    """Stops the loop instead of blocking, and returns the I/O events in the loop's next iteration."""
 
     def __init__(self, stop: Callable[[], None]) -> None:
         super().__init__()
@@ -61,7 +63,7 @@ class _DeferredSelector(selectors.PollSelector):
 
 
 class _GreenletExecutor(ThreadPoolExecutor):
-    """For DNS lookups. The usual `submit()` would switch to other greenlets in the middle of an iteration."""
+    """Runs DNS lookups. The standard `submit()` would switch greenlets in the middle of a loop iteration."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -78,7 +80,10 @@ class _GreenletExecutor(ThreadPoolExecutor):
 
 
 def wait_for_other_loop() -> None:
-    """Wait while another event loop keeps ours from running. Give up in the end, since it may be waiting for us."""
+    """Wait until no other event loop is running, so that the background loop can run.
+
+    The wait has a timeout, because the other loop may itself be waiting for the caller.
+    """
     give_up_at = time.monotonic() + _OTHER_LOOP_TIMEOUT
     while _another_loop_runs():
         if time.monotonic() > give_up_at:

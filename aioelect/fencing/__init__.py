@@ -1,10 +1,12 @@
 """Guards that reject late writes from a holder that has lost its lock.
 
-No lock can do that: a process may freeze after its last check, for longer than the ttl, and then write. So a guard
-sends the term's token with the write, and the database rejects it if it has seen a higher one. The idea is from Martin
-Kleppmann, "How to do distributed locking" (2016).
+A lock alone cannot prevent such writes: a process may pause for longer than the ttl after it last checked the lock, and
+then write. A guard therefore sends the term's fencing token with each write, and the database rejects the write if it
+has already seen a higher token. The technique is described by Martin Kleppmann in "How to do distributed locking"
+(2016).
 
-Each name, and each permit of a semaphore, has its own tokens. Always write a given row or key under the same one.
+Each lock name, and each permit of a semaphore, has its own sequence of tokens. Always use the same lock name or permit
+to write a given row or key.
 """
 
 from aioelect._core.settings import TokenSource

@@ -1,4 +1,4 @@
-"""What the guards need in the database, for your migrations."""
+"""The database objects that the guards require, for use in your migrations."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def add_fence_table(metadata: "MetaData", table: str = "aioelect_fence") -> "Table":
-    """Add the fence table to SQLAlchemy metadata, so that Alembic and `create_all()` pick it up.
+    """Add the fence table to SQLAlchemy metadata, so that Alembic and `create_all()` create the table.
 
     Examples:
         >>> from sqlalchemy import MetaData
@@ -25,12 +25,12 @@ def add_fence_table(metadata: "MetaData", table: str = "aioelect_fence") -> "Tab
         sa.Column("resource", sa.Text, primary_key=True),
         sa.Column("token", sa.BigInteger, nullable=False),
         sa.Column("seen_at", sa.DateTime(timezone=True), nullable=False, server_default=sa.func.current_timestamp()),
-        schema=schema or sa.BLANK_SCHEMA,  # not the metadata's default, which the guard doesn't know
+        schema=schema or sa.BLANK_SCHEMA,  # the guard does not know the metadata's default schema
     )
 
 
 def fence_table_sql(table: str = "aioelect_fence") -> str:
-    """Return the SQL that creates the fence table, where guarded transactions keep each resource's newest token."""
+    """Return the SQL that creates the fence table, which stores the highest accepted token of each resource."""
     return f"""\
 CREATE TABLE IF NOT EXISTS {identifier("table", table)} (
     resource TEXT PRIMARY KEY,
@@ -41,14 +41,19 @@ CREATE TABLE IF NOT EXISTS {identifier("table", table)} (
 
 
 def token_sequence_sql(sequence: str = "aioelect_token") -> str:
-    """Return the SQL that creates the sequence for `PostgresSequence`. A larger CACHE would let tokens fall."""
+    """Return the SQL that creates the sequence for `PostgresSequence`.
+
+    Don't increase the sequence's CACHE setting. Each connection would reserve its own range of values, so a later term
+    could receive a lower token.
+    """
     return f"CREATE SEQUENCE IF NOT EXISTS {identifier('sequence', sequence)} AS BIGINT CACHE 1 NO CYCLE;\n"
 
 
 def fence_trigger_sql(table: str, column: str = "fence_token") -> str:
-    """Return the SQL for a trigger that rejects any UPDATE that lowers a row's token. It needs PostgreSQL 14.
+    """Return the SQL that creates a trigger which rejects any UPDATE that lowers a row's fencing token.
 
-    Its error has the SQLSTATE ZF001; see `stale_token`. A DELETE passes, and so does an UPDATE that sets no token.
+    The trigger requires PostgreSQL 14 or later. It raises an error with the SQLSTATE ZF001, which `stale_token`
+    converts to a `StaleToken`. It does not check a DELETE, or an UPDATE that leaves the token column unchanged.
     """
     token = identifier("column", column)
     return f"""\

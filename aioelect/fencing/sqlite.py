@@ -12,15 +12,16 @@ from aioelect.fencing._tokens import TermLike, refuse_stale, token_of
 
 
 class SqliteGuard:
-    """Rejects late writes to a SQLite file that several processes share, from a holder that has lost its lock.
+    """Rejects late writes to a shared SQLite database from a holder that has lost its lock.
 
-    `update` writes one row that has a column for the token. `transaction` protects everything that you write inside it,
-    using a fence table. Both block the event loop while they wait for the file's lock, at most for the connection's
-    timeout. Prefer `update`: a process that freezes inside a transaction keeps the file locked.
+    `update` writes one row that stores its own fencing token. `transaction` uses a fence table to protect all writes in
+    a block. Both methods block the event loop while they wait for the database lock, for at most the connection's
+    timeout. Prefer `update`, because a process that pauses inside a transaction keeps the database locked.
 
     Args:
         connection: a `sqlite3.Connection`, on SQLite 3.35 or newer.
-        table: where `transaction` keeps the newest token of each resource; created when first needed.
+        table: the name of the fence table, in which `transaction` stores the highest accepted token of each resource.
+            The table is created on first use.
 
     Raises:
         ConfigurationError: if an argument is invalid.
@@ -44,22 +45,23 @@ class SqliteGuard:
         *,
         column: str = "fence_token",
     ) -> int:
-        """Write one row that has a column for the token: `UPDATE ... WHERE key AND fence_token <= token`.
+        """Update a row that stores its own fencing token, using `UPDATE ... WHERE key AND fence_token <= token`.
 
-        Committed at once, or part of the transaction that the connection is in.
+        If the connection is in a transaction, the update is part of that transaction. Otherwise it is committed
+        immediately.
 
         Args:
-            term: the term, or a token that you have received.
-            table: the table.
-            where: the key of the row.
+            term: the term, or an integer token received from another service.
+            table: the name of the table.
+            where: the columns and values that identify the row.
             values: the columns to set, and their values.
-            column: the column for the token, an INTEGER.
+            column: the name of the INTEGER column that stores the token.
 
         Returns:
-            The number of rows written, which is 0 if there is no such row.
+            The number of updated rows, which is 0 if the row does not exist.
 
         Raises:
-            StaleToken: the row has a newer token.
+            StaleToken: if the row has a higher token.
         """
         token = token_of(term)
         with nullcontext() if self._connection.in_transaction else self._begin():
@@ -73,20 +75,21 @@ class SqliteGuard:
     def transaction(
         self, term: TermLike | int, /, *more_terms: TermLike, resource: str | None = None
     ) -> Iterator[sqlite3.Connection]:
-        """Begin a transaction, unless a newer holder has written, and yield the connection.
+        """Begin a transaction, verify that the token is not stale, and yield the connection.
 
-        The end of the block commits. An error in the block rolls back.
+        The transaction is committed when the block exits normally, and rolled back if the block raises an exception.
 
         Args:
-            term: the term, or a token that you have received. A bare token needs a `resource`.
-            *more_terms: the terms of other locks whose data the transaction uses, in any order.
-            resource: what you write to. Default: the term's name and permit. It can't be combined with `more_terms`.
+            term: the term, or an integer token received from another service. An integer token requires `resource`.
+            *more_terms: the terms of other locks that protect data used in the transaction, in any order.
+            resource: the name of the resource that you write to. Default: the name of the lock, and for a semaphore
+                also the permit number. It cannot be combined with `more_terms`.
 
         Raises:
-            StaleToken: a newer holder of any of the locks has written. This is raised before the block.
-            LeaseLost, NotHeld: one of the terms is over. This is checked before the block and before the commit.
+            StaleToken: if a newer holder of any of the locks has already written. This is checked before the block.
+            LeaseLost, NotHeld: if one of the terms has ended. This is checked before the block and before the commit.
             ConfigurationError: if an argument is invalid.
-            UsageError: the connection is already in a transaction.
+            UsageError: if the connection is already in a transaction.
         """
         fence = Fence(self._table, [term, *more_terms], resource)
         with self._begin():
@@ -96,10 +99,10 @@ class SqliteGuard:
             fence.check()
 
     async def admit(self, resource: str, token: int) -> None:
-        """Accept a token and remember it, without a write of yours; see `Gate`.
+        """Check and store a token, without writing any other data. This implements `Gate`.
 
         Raises:
-            StaleToken: a newer token was accepted before.
+            StaleToken: if a higher token has already been accepted for the resource.
         """
         with self.transaction(token, resource=resource):
             pass
@@ -117,10 +120,10 @@ class SqliteGuard:
             raise
 
     def _roll_back(self) -> None:
-        if self._connection.in_transaction:  # after some errors, SQLite has already done it
+        if self._connection.in_transaction:  # SQLite rolls back automatically after some errors
             self._execute("ROLLBACK")
 
     def _execute(self, sql: str, parameters: Sequence[object] = ()) -> list[int]:
         with closing(self._connection.cursor()) as cursor:
-            cursor.row_factory = None  # the connection may have one that makes dicts
+            cursor.row_factory = None  # the connection's row factory may return dicts
             return [value for (value,) in cursor.execute(*_sql.named(sql, parameters))]

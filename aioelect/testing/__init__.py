@@ -1,7 +1,7 @@
-"""For your own tests: a store in memory, virtual time, and faults on demand.
+"""Tools for testing code that uses aioelect: an in-memory store, virtual time and fault injection.
 
-None of this needs pytest. If you use pytest, you also get the fixtures `aioelect_store`, `aioelect_redis` and
-`aioelect_redis_url`.
+These tools work with any test framework. With pytest, the fixtures `aioelect_store`, `aioelect_redis` and
+`aioelect_redis_url` are also available.
 """
 
 from aioelect.stores.memory import MemoryStore

@@ -1,8 +1,8 @@
-"""An event loop whose time jumps to the next timer as soon as nothing is ready: an hour passes in a millisecond.
+"""An event loop with virtual time, which advances to the next timer whenever no task is ready to run.
 
-While the loop runs, the clocks in `_util/clock.py` follow its time. Each iteration of the loop takes `TURN`, so code
-that spins makes time pass, as it does in reality, and a test can measure it. While a thread works for the loop, time
-passes at its real speed.
+While the loop runs, the clocks in `_util/clock.py` follow its time. Each loop iteration advances the time by `TURN`, so
+a busy loop consumes time as it would in reality, and a test can detect it. While a function runs in an executor thread,
+time passes at real speed.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 TURN = 10e-6
-"""Seconds that one iteration of the loop takes."""
+"""The virtual duration of one loop iteration, in seconds."""
 
 
 class Deadlock(BaseException):
     """A test in virtual time would wait forever: no task is ready, and no timer is set.
 
-    Raised at once, out of the event loop. Not an Exception, so that nothing under test handles it.
+    It is raised immediately from the event loop. It is not an `Exception`, so the code under test does not catch it.
     """
 
 
@@ -43,20 +43,20 @@ def _no_io() -> RuntimeError:
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Looks for I/O without waiting, and advances the loop's time instead."""
+    """A selector that polls for I/O without blocking, and advances the loop's time instead of waiting."""
 
     loop: VirtualLoop
     sealed = False  # True once the loop has registered its own sockets
-    threads = 0  # how many work for the loop
+    threads = 0  # the number of executor calls in progress
 
     def register(self, fileobj: FileDescriptorLike, events: int, data: object = None) -> selectors.SelectorKey:
-        """Refuse sockets: their data needs real time to arrive, and time in this loop is virtual."""
+        """Reject sockets, because their data takes real time to arrive."""
         if self.sealed:
             raise _no_io()
         return super().register(fileobj, events, data)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Return what is ready now (in practice, wake-ups by threads and signals), and advance the time."""
+        """Return the events that are ready (in practice, wake-ups by threads and signals), and advance the time."""
         if self.threads:
             with self.loop.real_time():
                 return super().select(timeout)
@@ -68,10 +68,11 @@ class _JumpingSelector(selectors.DefaultSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop in virtual time, as a loop factory: for all tests of a folder, or for a program.
+    """An event loop with virtual time. Use it as the loop factory of a test plugin or of `asyncio.Runner`.
 
-    Time jumps to the next timer as soon as no task can go on, for `asyncio`, `anyio` and aioelect alike. Threads
-    (`asyncio.to_thread`) work and take the time that they really take; sockets, pipes and processes are refused.
+    Whenever no task is ready to run, time advances to the next timer. This applies to `asyncio`, `anyio` and aioelect.
+    Threads (`asyncio.to_thread`) are supported, and run in real time. Sockets, pipes and subprocesses raise
+    `RuntimeError`.
 
     Examples:
         >>> async def sleep_for_a_day() -> None:
@@ -81,11 +82,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self) -> None:
-        # The loop's time at some instant. If time passes at its real speed since then, also that instant, by
-        # `time.monotonic()`. Always replaced as a whole, since threads read it.
+        # A pair of the loop's time at some instant and, while time passes at real speed, the `time.monotonic()` of that
+        # instant. The pair is always replaced as a whole, because other threads read it.
         self._anchor: tuple[float, float | None] = (1000.0, None)
         self._asleep = 0.0
-        self.wall_began = clock.wall()  # what the wall clock says when the loop begins; set it to test a date
+        self.wall_began = clock.wall()  # the wall-clock time at which the loop starts; set it to test a specific date
         self._began = self.now()
         self._jumping = _JumpingSelector()
         super().__init__(self._jumping)
@@ -98,7 +99,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return then if since is None else then + time.monotonic() - since
 
     def now(self) -> float:
-        """Return the time that deadlines and ttls follow: `time()`, and the seconds spent in `suspend`."""
+        """Return the time that deadlines and ttls follow, which is `time()` plus the seconds spent in `suspend`."""
         return self.time() + self._asleep
 
     def wall(self) -> float:
@@ -106,17 +107,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.wall_began + self.now() - self._began
 
     def pause(self, duration: float) -> None:
-        """See `aioelect.testing.pause`."""
+        """Advance all clocks by `duration` seconds without running any task."""
         then, since = self._anchor
         self._anchor = (then + duration, since)
 
     def suspend(self, duration: float) -> None:
-        """See `aioelect.testing.suspend`."""
+        """Advance `now()` and `wall()` by `duration` seconds, but not the time that timers follow."""
         self._asleep += duration
 
     @contextmanager
     def real_time(self) -> Iterator[None]:
-        """Let time pass at its real speed during the block, and by one `TURN` at least."""
+        """Let time pass at real speed during the block. The time advances by at least one `TURN`."""
         began = self.time()
         self._anchor = (began, time.monotonic())
         try:
@@ -125,7 +126,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._anchor = (max(self.time(), began + TURN), None)
 
     def run_forever(self) -> None:
-        """Run the loop. Meanwhile, the clocks of aioelect follow it."""
+        """Run the loop, and make aioelect's clocks follow the loop's time while it runs."""
         with clock.replaced(self.now, self.wall):
             super().run_forever()
 
@@ -137,7 +138,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
     async def subprocess_exec(self, *_args: object, **_kwargs: object) -> NoReturn:
-        """Refuse processes."""
+        """Raise RuntimeError, because subprocesses do not work in virtual time."""
         raise _no_io()
 
     subprocess_shell = subprocess_exec
@@ -157,9 +158,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 def virtual_time(test: Callable[P, Coroutine[object, object, R]]) -> Callable[P, R]:
     """Run an async test (or any coroutine function) in virtual time, in an event loop of its own.
 
-    The test becomes a plain function, so you need no plugin for async tests. Fixtures and parameters work as usual, but
-    not async fixtures, which belong to another loop. For those, or for all tests of a folder at once, give
-    `VirtualLoop` to your plugin as the loop factory.
+    The decorated test is a synchronous function, so no async test plugin is required. Fixtures and parameters work as
+    usual, except for async fixtures, which belong to a different event loop. To use async fixtures, or to run many
+    tests in virtual time, configure `VirtualLoop` as the loop factory of your test plugin.
 
     Examples:
         >>> @virtual_time
@@ -177,9 +178,9 @@ def virtual_time(test: Callable[P, Coroutine[object, object, R]]) -> Callable[P,
 
 
 def pause(duration: Duration) -> None:
-    """Freeze for `duration` (seconds or timedelta), as after SIGSTOP or in a call that blocks the event loop.
+    """Simulate a process pause of `duration` (seconds or timedelta), such as SIGSTOP or a blocking call.
 
-    No task runs meanwhile, and time passes for all clocks. In a real event loop it really blocks.
+    No task runs during the pause, and all clocks advance. In a regular event loop, this calls `time.sleep()`.
 
     Examples:
         >>> pause(0.001)
@@ -193,10 +194,12 @@ def pause(duration: Duration) -> None:
 
 
 def suspend(duration: Duration) -> None:
-    """Suspend the machine for `duration` (seconds or timedelta): timers stand still, but deadlines and ttls don't.
+    """Simulate a system suspend of `duration` (seconds or timedelta).
+
+    Event loop timers do not advance during the suspend, but deadlines and ttls do.
 
     Raises:
-        ConfigurationError: the running event loop is a real one.
+        ConfigurationError: if the running event loop is not a `VirtualLoop`.
 
     Examples:
         >>> @virtual_time

@@ -1,4 +1,4 @@
-"""One interface for asyncpg, psycopg and SQLAlchemy. Only the one in use is imported."""
+"""A common interface for asyncpg, psycopg and SQLAlchemy. Only the library that is in use is imported."""
 
 import importlib
 from typing import cast
@@ -10,10 +10,10 @@ _DRIVERS = {"asyncpg": "asyncpg", "psycopg": "psycopg", "psycopg_pool": "psycopg
 
 
 def connector(target: object) -> Connect:
-    """Return a function that borrows a connection from what the user has passed."""
+    """Return a function that borrows a connection from the user's pool, engine, session or connection."""
     if (driver := _driver_of(target)) and (connect := driver.connector(target)):
         return connect
-    message = (  # its value is not shown, since a URL may contain a password
+    message = (  # the value is omitted because a URL may contain a password
         f"target is a {type(target).__name__}: pass an async sessionmaker, session, engine, pool or connection of "
         "SQLAlchemy, asyncpg or psycopg. For a sync session, use aioelect.blocking.PostgresGuard"
     )

@@ -16,5 +16,5 @@ def sqlstate(error: BaseException) -> str | None:
         return None
     if error.connection_invalidated:
         return CONNECTION_FAILURE
-    # The DB-API has no standard for this: psycopg2 has the second, and sqlite3 has neither.
+    # The DB-API has no standard attribute for the SQLSTATE. psycopg2 uses `pgcode`, and sqlite3 has no SQLSTATE.
     return getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
