@@ -3,8 +3,18 @@ SELECT json_group_array(json(CASE action
     WHEN 'read_record' THEN json_quote((SELECT value FROM records WHERE name = batch.name))
 
     WHEN 'holder' THEN (
-        SELECT json_array(identity, token, expires, metadata) FROM locks
+        SELECT json_array(identity, token, expires, metadata, since) FROM locks
         WHERE name = batch.name AND permit = batch.low AND expires > :now
+    )
+
+    -- A plain name stands for a lock (`low` is -1) or a whole semaphore (`low` is 0), and "api#2" for a single permit.
+    WHEN 'waiters' THEN (
+        SELECT json_group_array(identity) FROM (
+            SELECT identity FROM waiters
+            WHERE name = batch.name AND expires > :now
+                AND (batch.low BETWEEN low AND high OR (batch.low = -1 AND low = 0))
+            ORDER BY reserved DESC, position
+        )
     )
 
     WHEN 'names' THEN (

@@ -8,6 +8,7 @@ CREATE TABLE IF NOT EXISTS locks (
     identity TEXT NOT NULL,
     metadata TEXT,
     token    INTEGER NOT NULL,
+    since    INTEGER NOT NULL,  -- when the lock was acquired, in microseconds on the wall clock; only for display
     ttl      REAL NOT NULL,
     expires  REAL NOT NULL,
     released INTEGER NOT NULL DEFAULT 0,  -- the holder has finished, and the row remains for `min_hold`
@@ -22,6 +23,7 @@ CREATE TABLE IF NOT EXISTS waiters (
     low      INTEGER NOT NULL,
     high     INTEGER NOT NULL,
     waiter   TEXT NOT NULL,
+    identity TEXT NOT NULL,
     expires  REAL NOT NULL,
     reserved INTEGER NOT NULL DEFAULT 0,  -- a free permit is set aside for this waiter until it expires
     UNIQUE (name, low, high, waiter)

@@ -1,18 +1,22 @@
 """`SqliteStore`, which translates the store protocol into requests for its worker."""
 
+import asyncio
 import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from aioelect._core.store import Claim, Granted, Held, Hint, Holder, Locking
+from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder, Locking
 from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
+from aioelect.errors import StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
+from aioelect.stores.sqlite import diagnosis
 from aioelect.stores.sqlite.database import Request, Write
 from aioelect.stores.sqlite.worker import Worker
 
@@ -106,8 +110,8 @@ class SqliteStore(_Locks):
         reply = await self._call(Request("holder", *self._rows(name)), timeout)
         if reply is None:
             return None
-        identity, token, expires, metadata = reply
-        return Holder(identity, token, _remaining(expires), metadata)
+        identity, token, expires, metadata, since = reply
+        return Holder(identity, token, _remaining(expires), metadata, datetime.fromtimestamp(since / 1e6, UTC))
 
     async def aclose(self) -> None:
         await self._workers.aclose()
@@ -117,6 +121,17 @@ class SqliteStore(_Locks):
 
     async def names(self, *, timeout: float) -> Sequence[str]:
         return list(await self._call(Request("names"), timeout))
+
+    async def waiters(self, name: str, *, timeout: float) -> Sequence[str | None]:
+        return list(await self._call(Request("waiters", *self._rows(name)), timeout))
+
+    async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
+        """Check the type of the file system, the journal mode, and this user's permissions."""
+        try:
+            return await asyncio.wait_for(asyncio.to_thread(diagnosis.diagnose, self._path), timeout)
+        except TimeoutError:
+            message = f"the file system of {self._path} didn't respond within {timeout:.3g} s"
+            raise StoreUnavailable(message, reason="timeout") from None
 
     async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
         return bool(await self._call(Request("force_release", *self._rows(name), token=token), timeout))

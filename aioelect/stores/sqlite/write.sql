@@ -43,18 +43,19 @@ CREATE TEMP TRIGGER acquire AFTER INSERT ON requests WHEN NEW.action = 'acquire'
     WHERE name = NEW.name AND permit BETWEEN NEW.low AND NEW.high AND owner = NEW.owner;
 
     -- A live waiter asks at least once per ttl, which keeps its place.
-    INSERT INTO waiters (name, low, high, waiter, expires)
-    SELECT NEW.name, NEW.low, NEW.high, NEW.waiter, NEW.now + 1.25 * NEW.ttl + 1 WHERE NEW.queue
-    ON CONFLICT (name, low, high, waiter) DO UPDATE SET expires = excluded.expires WHERE NOT reserved;
+    INSERT INTO waiters (name, low, high, waiter, identity, expires)
+    SELECT NEW.name, NEW.low, NEW.high, NEW.waiter, NEW.identity, NEW.now + 1.25 * NEW.ttl + 1 WHERE NEW.queue
+    ON CONFLICT (name, low, high, waiter) DO UPDATE SET identity = excluded.identity, expires = excluded.expires
+    WHERE NOT reserved;
 
     -- A lock that has expired also goes to the first waiter. But a single attempt doesn't yield to one that may be dead.
     INSERT INTO reserve SELECT NEW.id, NEW.high - NEW.low + 1, NEW.now WHERE NEW.queue;
 
     -- Take the lowest free permit, unless all are reserved for others. The wall clock keeps tokens rising if the file
     -- is deleted.
-    INSERT INTO locks (name, permit, owner, identity, metadata, token, ttl, expires)
+    INSERT INTO locks (name, permit, owner, identity, metadata, since, token, ttl, expires)
     SELECT
-        NEW.name, permit, NEW.owner, NEW.identity, NEW.metadata,
+        NEW.name, permit, NEW.owner, NEW.identity, NEW.metadata, NEW.microseconds,
         max(NEW.microseconds, ifnull((SELECT token FROM last_token), 0) + 1), NEW.ttl, NEW.now + NEW.ttl
     FROM (SELECT NEW.low AS permit UNION SELECT permit + 1 FROM taken WHERE request = NEW.id) AS candidate
     WHERE NOT EXISTS (SELECT 1 FROM locks WHERE name = NEW.name AND permit = candidate.permit)
@@ -96,8 +97,8 @@ CREATE TEMP TRIGGER release AFTER INSERT ON requests WHEN NEW.action = 'release'
     WHERE (name, low, high, waiter) = (NEW.name, NEW.low, NEW.high, NEW.waiter) AND NOT NEW.again;
 
     -- If another claim of the same waiter follows at once, it keeps the turn.
-    REPLACE INTO waiters (name, low, high, waiter, expires, reserved)
-    SELECT NEW.name, NEW.low, NEW.high, NEW.waiter, NEW.now + 0.5, 1
+    REPLACE INTO waiters (name, low, high, waiter, identity, expires, reserved)
+    SELECT NEW.name, NEW.low, NEW.high, NEW.waiter, NEW.identity, NEW.now + 0.5, 1
     WHERE NEW.again AND NEW.keep = 0 AND (SELECT reply FROM requests WHERE id = NEW.id);
 
     INSERT INTO reserve VALUES (NEW.id, NEW.high - NEW.low + 1, NEW.now);

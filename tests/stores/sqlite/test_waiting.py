@@ -5,6 +5,7 @@ import secrets
 import sqlite3
 from collections import Counter
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -53,23 +54,52 @@ def commits(path: Path) -> int:
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
-async def test_waiters_are_served_in_order(path: Path, kind: str) -> None:
+async def test_waiters_are_served_in_order(store: SqliteStore, path: Path, kind: str) -> None:
     served = []
 
-    def new_lock(store: SqliteStore) -> FencedLock | Semaphore:
-        return FencedLock(store, "a", ttl=LONG) if kind == "lock" else Semaphore(store, "a", permits=1, ttl=LONG)
+    def new_lock(store: SqliteStore, identity: str) -> FencedLock | Semaphore:
+        if kind == "lock":
+            return FencedLock(store, "a", ttl=LONG, identity=identity)
+        return Semaphore(store, "a", permits=1, ttl=LONG, identity=identity)
 
-    async def wait(store: SqliteStore) -> None:
-        async with new_lock(store):
-            served.append(store)
+    async def wait(identity: str) -> None:
+        async with new_lock(SqliteStore(path), identity):
+            served.append(identity)
 
-    stores = [CountingStore(path) for _ in range(6)]
-    async with asyncio.TaskGroup() as group, new_lock(SqliteStore(path)):
-        for store in stores:
-            group.create_task(wait(store))
-            await eventually(store.answers.total, TIMEOUT)
-    assert served == list(stores)
-    assert [store.answers for store in stores] == [{Held: 1, Granted: 1}] * 6
+    async def is_queued(identity: str) -> bool:
+        return identity in await store.waiters("a", timeout=TIMEOUT)
+
+    identities = list("fbdace")
+    async with asyncio.TaskGroup() as group, new_lock(store, "holder"):
+        for identity in identities:
+            group.create_task(wait(identity))
+            await eventually(partial(is_queued, identity), TIMEOUT)
+        assert await store.waiters("a", timeout=TIMEOUT) == identities
+        # A reservation lasts 0.5 s, which a slow disk can exceed. This trigger extends each new reservation.
+        with closing(sqlite3.connect(path, timeout=TIMEOUT)) as connection:
+            connection.execute(
+                "CREATE TRIGGER extend AFTER UPDATE OF reserved ON waiters BEGIN"
+                " UPDATE waiters SET expires = expires + 30 WHERE position = NEW.position; END"
+            )
+    assert served == identities
+    assert await store.waiters("a", timeout=TIMEOUT) == []
+
+
+async def test_waiter_sends_no_requests_until_the_lock_is_released(store: SqliteStore, path: Path) -> None:
+    waiting = CountingStore(path)
+    async with FencedLock(store, "stock", ttl=LONG) as term:
+        acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG).acquire())
+        await eventually(waiting.answers.total, TIMEOUT)
+        await term.renew()
+    await (await acquiring).release()
+    assert waiting.answers == {Held: 1, Granted: 1}
+
+
+async def test_waiter_for_a_semaphore_is_listed_for_each_of_its_permits(store: SqliteStore) -> None:
+    for identity in "first", "second", "waiter":
+        await store.any_permit(2).acquire(new_claim()._replace(identity=identity), queue=True, timeout=TIMEOUT)
+    names = "stock", "stock#0", "stock#1", "stock#2"
+    assert [await store.waiters(name, timeout=TIMEOUT) for name in names] == [["waiter"], ["waiter"], ["waiter"], []]
 
 
 async def test_released_lock_is_reserved_for_the_first_waiter(store: SqliteStore) -> None:
@@ -97,6 +127,7 @@ async def test_dead_waiters_expire(store: SqliteStore) -> None:
     async with FencedLock(store, "stock"):
         await asyncio.gather(*(store.acquire(new_claim(0.1), queue=True, timeout=TIMEOUT) for _ in range(10)))
         await asyncio.sleep(1.2)
+        assert await store.waiters("stock", timeout=TIMEOUT) == []
     async with FencedLock(store, "stock", wait=0):
         pass
 
