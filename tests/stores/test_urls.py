@@ -144,3 +144,13 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     with pytest.raises(ConfigurationError, match=r"needs the package asyncpg: .* \[postgres\]"):
         from_url("postgresql://localhost/missing")
+
+
+def test_python_without_sqlite3_is_not_told_to_install_an_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in [module for module in sys.modules if module.startswith("aioelect.stores.sqlite")]:
+        monkeypatch.delitem(sys.modules, module)
+    monkeypatch.setitem(sys.modules, "sqlite3", None)
+    with pytest.raises(ConfigurationError, match="this Python was built without it"):
+        from_url("sqlite:///missing.db")
+    with pytest.raises(ImportError, match="this Python was built without it"):
+        _ = stores.SqliteStore
