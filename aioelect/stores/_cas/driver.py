@@ -15,6 +15,7 @@ class Lease(NamedTuple):
         holder: identifies the claim, without revealing its owner value.
         duration: for how many seconds others must see this value before they may take over.
         renewed_at: differs in each write. It is never compared with a clock to decide who holds the lock.
+        acquired_at: when the term began, by the holder's wall clock. It is used only for display.
         identity: the name of the instance.
         token: the revision of the term's first write. That write itself has None, which a driver replaces on reading.
             It stays None in a lease that another program holds.
@@ -25,6 +26,7 @@ class Lease(NamedTuple):
     holder: str
     duration: float
     renewed_at: datetime | None
+    acquired_at: datetime | None
     identity: str
     token: int | None = None
     metadata: str | None = None

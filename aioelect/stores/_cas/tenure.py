@@ -28,12 +28,13 @@ class Tenure:
         self._entry = entry
         self._last_overwritten: int | None = None  # the revision on top of which the latest write was sent
         self._epoch = time.time() - clock.now()
+        self._acquired_at: datetime | None = self._now()
 
     async def take(self, session: Session) -> bool:
         """Become the holder. Return False if another write came first."""
         lease = self._entry.lease
         if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
-            self.token = lease.token
+            self.token, self._acquired_at = lease.token, lease.acquired_at
             return await self.extend(session, self._claim.ttl)
         if not await self._write(session, self._entry, self._claim.ttl):
             return False
@@ -75,7 +76,17 @@ class Tenure:
         return entry.lease is not None and entry.lease.holder == self._holder
 
     def _lease(self, seconds: float) -> Lease:
-        # Others recognize a renewal by its new time, so this must advance even if the wall clock is set back.
-        now = datetime.fromtimestamp(self._epoch + clock.now(), UTC)
-        claim = self._claim
-        return Lease(claim.name, self._holder, seconds, now, claim.identity, self.token, claim.metadata)
+        return Lease(
+            name=self._claim.name,
+            holder=self._holder,
+            duration=seconds,
+            renewed_at=self._now(),
+            acquired_at=self._acquired_at,
+            identity=self._claim.identity,
+            token=self.token,
+            metadata=self._claim.metadata,
+        )
+
+    def _now(self) -> datetime:
+        # Waiters recognize a renewal by its new time, so the time must advance even if the wall clock is set back.
+        return datetime.fromtimestamp(self._epoch + clock.now(), UTC)

@@ -7,7 +7,8 @@ from http import HTTPStatus
 
 import httpx2
 from lightkube import ApiError, AsyncClient, ConfigError
-from lightkube.resources import coordination_v1
+from lightkube.models.authorization_v1 import ResourceAttributes, SelfSubjectAccessReviewSpec
+from lightkube.resources import authorization_v1, coordination_v1
 
 from aioelect._util.tasks import spawn
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
@@ -33,6 +34,24 @@ class KubernetesDriver:
     @property
     def is_connecting(self) -> bool:
         return self._login is not None and not self._login.done()
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of the Leases."""
+        return self._namespace or self._client.namespace
+
+    async def is_allowed(self, verb: str) -> bool | None:
+        """Return whether the account may use a verb on all Leases, or None if it may not request access reviews."""
+        leases = ResourceAttributes(group="coordination.k8s.io", resource="leases", namespace=self.namespace, verb=verb)
+        review = authorization_v1.SelfSubjectAccessReview(spec=SelfSubjectAccessReviewSpec(resourceAttributes=leases))
+        async with self._request("check access to"):
+            try:
+                status = (await self._client.create(review)).status
+            except ApiError as error:
+                if error.status.code == HTTPStatus.FORBIDDEN:
+                    return None
+                raise
+        return status.allowed if status else None
 
     async def read(self, key: str) -> Entry:
         async with self._request("get"):
@@ -91,7 +110,7 @@ class KubernetesDriver:
         except Exception as error:  # noqa: BLE001 - lightkube lets the errors of all its dependencies through
             if isinstance(error, httpx2.TimeoutException):
                 self.is_broken = True  # the client's other connections may be dead too
-            raise _translate(error, verb, self._namespace or self._client.namespace) from None
+            raise _translate(error, verb, self.namespace) from None
 
 
 def _configure(make_client: Callable[[], AsyncClient]) -> AsyncClient:

@@ -35,7 +35,14 @@ def decode(resource: coordination_v1.Lease) -> Entry:
     holder = spec.holderIdentity
     if not holder:
         return Entry(key, revision, ours.get("record"), native=resource)
-    lease = Lease(ours.get("name", key), holder, spec.leaseDurationSeconds or _USUAL_DURATION, spec.renewTime, holder)
+    lease = Lease(
+        name=ours.get("name", key),
+        holder=holder,
+        duration=spec.leaseDurationSeconds or _USUAL_DURATION,
+        renewed_at=spec.renewTime,
+        acquired_at=spec.acquireTime,
+        identity=holder,
+    )
     if ours.get("holder") == holder:  # client-go keeps our annotations when it takes over
         token = int(ours.get("token", revision))
         lease = lease._replace(identity=holder.rpartition("_")[0], token=token, metadata=ours.get("metadata"))
@@ -66,7 +73,7 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
         # client-go truncates times to seconds, so it may overlook a renewal and start counting up to a second early.
         spec.leaseDurationSeconds = math.ceil(value.duration) + 1
         if spec.holderIdentity != value.holder:
-            spec.holderIdentity, spec.acquireTime = value.holder, spec.renewTime
+            spec.holderIdentity, spec.acquireTime = value.holder, _micro_time(value.acquired_at)
             spec.leaseTransitions = ((spec.leaseTransitions or 0) + 1) % 2**31 if entry.revision else 0
         token = None if value.token is None else str(value.token)
         ours = {"name": value.name, "holder": value.holder, "metadata": value.metadata, "token": token}

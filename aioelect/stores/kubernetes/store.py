@@ -1,14 +1,25 @@
 """`KubernetesStore`: each lock and each record is a Lease object."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Literal, cast
 
 from lightkube import AsyncClient
 
+from aioelect._core.store import Finding
 from aioelect._util import validation
 from aioelect.stores._cas.store import CasStore
 from aioelect.stores.kubernetes.driver import KubernetesDriver
 from aioelect.stores.kubernetes.lease import lease_name
+
+# The verbs that the store uses, and the severity and the consequence if the account lacks them.
+_VERBS: dict[str, tuple[Literal["note", "warning", "error"], str]] = {
+    "get": ("error", "Locks can't be acquired."),
+    "create": ("error", "A lock with a new name can't be acquired."),
+    "update": ("error", "Locks can't be renewed or released."),
+    "watch": ("warning", "Waiters have to poll every two seconds, so handovers are slower."),
+    "list": ("note", "Locks work, but `aioelect ls` doesn't."),
+}
 
 
 class KubernetesStore(CasStore):
@@ -44,6 +55,21 @@ class KubernetesStore(CasStore):
                 "namespace", namespace, "at most 63 lowercase letters, digits and hyphens"
             )
         super().__init__("Kubernetes", (), lambda _: KubernetesDriver(client, namespace), lease_name)
+
+    async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
+        """Check which verbs the account may use on the Leases of the namespace, as `kubectl auth can-i` does."""
+        findings = []
+        for verb, (severity, consequence) in _VERBS.items():
+            async with self._session(timeout) as session:
+                driver = cast("KubernetesDriver", session.driver)
+                allowed = await driver.is_allowed(verb)
+            if allowed is None:
+                return [Finding("note", "rbac", "can't check the Role, because the account may not review its access")]
+            if not allowed:
+                message = f"the account may not {verb} all Leases in the namespace {driver.namespace!r}"
+                advice = f"{consequence} Add the verb {verb!r} on leases in coordination.k8s.io to the account's Role."
+                findings.append(Finding(severity, "rbac", message, advice))
+        return findings or [Finding("ok", "rbac", "the account has all the verbs that the store uses")]
 
     def check_ttl(self, ttl: float) -> None:
         if ttl < 1:

@@ -6,6 +6,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import aclosing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -110,6 +111,22 @@ async def test_missing_verb(kubernetes: Kubernetes, store: KubernetesStore, verb
         async with FencedLock(store, "a", ttl=100) as term:
             await term.renew()
         await store.names(timeout=10)
+
+
+async def test_diagnosis_reports_each_missing_verb(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    kubernetes.allow("list")
+    assert [finding.severity for finding in await store.diagnose(timeout=10)] == ["ok"]
+    for verb in "update", "watch", "list":
+        kubernetes.allow(verb, allowed=False)
+    findings = await store.diagnose(timeout=10)
+    assert [finding.severity for finding in findings] == ["error", "warning", "note"]
+    assert f"may not update all Leases in the namespace '{kubernetes.namespace}'" in findings[0].message
+
+
+async def test_since_is_the_acquire_time_of_a_foreign_lease(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    create_lease(kubernetes, "a", duration=1000, year=2001)
+    holder = await store.holder("a", timeout=10)
+    assert holder and holder.since == datetime(2001, 1, 1, tzinfo=UTC)
 
 
 async def test_polls_without_watch(
