@@ -1,4 +1,4 @@
-"""Hints for any number of watchers, from one stream of changes."""
+"""Notifies any number of watchers from a single stream of changes."""
 
 import asyncio
 import itertools
@@ -12,21 +12,21 @@ from aioelect._util.log import logger
 from aioelect._util.tasks import Signal, spawn
 from aioelect.errors import StoreError, StoreRejected
 
-_SLOW_POLL = 10  # watchers that don't wait for a lock take part only in every tenth poll
-_LINGER = 5.0  # the stream outlives its last watcher, since the next often follows soon
+_SLOW_POLL = 10  # watchers that aren't waiting for a lock are notified only on every tenth poll
+_LINGER = 5.0  # the stream stays open after the last watcher has left, because a new watcher often follows soon
 _FIRST_RECONNECT = 0.25
 _MAX_RECONNECT = 10.0
-_STABLE = 10.0  # only a stream that has worked for this long resets the backoff
+_STABLE = 10.0  # the backoff is reset only after a stream has stayed open for this many seconds
 _RECONNECT_IF_REJECTED = 60.0
 
 
 class Watchers:
-    """The watchers of one store in one event loop. They poll while the stream is down.
+    """The watchers of one store in one event loop. They fall back to polling while the stream is down.
 
     Args:
         listen: opens the stream, calls `established()`, and then `changed()` for each change until the stream ends.
-            It is called again after a pause, which doubles as long as the streams fail or end early.
-        poll: seconds between hints while the stream is down.
+            It is then called again, with exponential backoff if the streams keep failing or ending early.
+        poll: the seconds between notifications while the stream is down.
     """
 
     def __init__(self, listen: Callable[[], Awaitable[None]], *, poll: float = 0.2) -> None:
@@ -40,7 +40,7 @@ class Watchers:
 
     @contextmanager
     def watch(self, key: str, hint: Hint, *, waiting: bool) -> Iterator[None]:
-        """Call `hint` whenever the key may have changed."""
+        """Call `hint` whenever the key may have changed. `waiting` is true if the caller is waiting for a lock."""
         self._hints.setdefault(key, []).append((hint, waiting))
         if self._task is None:
             self._task = spawn(self._run())
@@ -65,7 +65,7 @@ class Watchers:
             hint(0)
 
     async def aclose(self) -> None:
-        """End the stream."""
+        """Close the stream."""
         if self._task:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -87,9 +87,9 @@ class Watchers:
             if self._live_since is not None:
                 await self._went_down.wait(_LINGER)
                 continue
-            everybody = next(polls) % _SLOW_POLL == 0
+            notify_all = next(polls) % _SLOW_POLL == 0
             for hint, waiting in itertools.chain.from_iterable(self._hints.values()):
-                if waiting or everybody:
+                if waiting or notify_all:
                     hint(0)
 
     async def _keep_listening(self) -> None:
@@ -99,10 +99,10 @@ class Watchers:
                 await self._listen()
             except StoreRejected as error:
                 log = logger.debug if self._warned else logger.warning
-                log("Can't watch for changes, so polling instead: %s", error)
+                log("Can't watch the store for changes; falling back to polling: %s", error)
                 self._warned, backoff = True, _RECONNECT_IF_REJECTED
             except StoreError as error:
-                logger.debug("Can't watch for changes, so polling instead: %s", error)
+                logger.debug("Can't watch the store for changes; falling back to polling: %s", error)
             finally:
                 if self._live_since is not None and clock.now() - self._live_since >= _STABLE:
                     backoff = _FIRST_RECONNECT

@@ -1,4 +1,4 @@
-"""Turns a driver's stream of changes into hints."""
+"""Turns a driver's stream of changes into notifications for watchers."""
 
 from aioelect.stores._cas.driver import Entry
 from aioelect.stores._cas.expiry import Expiry
@@ -6,13 +6,14 @@ from aioelect.stores._cas.sessions import Sessions
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores._watchers import Watchers
 
-_POLL = 2.0  # as in client-go
+_POLL = 2.0  # the same as client-go's default retry period
 
 
 class Changes:
-    """Wakes the watchers of one event loop when a lock changes hands or a record is written.
+    """Notifies the watchers in one event loop when the holder of a lock changes or a record is written.
 
-    Renewals wake nobody. They go only to `Expiry`, so that a takeover happens one ttl after the last of them.
+    Renewals cause no notifications. They are only reported to `Expiry`, so that a takeover happens one ttl after the
+    last renewal.
     """
 
     def __init__(self, sessions: PerLoop[Sessions], expiry: Expiry) -> None:
@@ -28,7 +29,7 @@ class Changes:
 
     def _on_change(self, entry: Entry) -> None:
         self._expiry.observe(entry)
-        # The stream may skip a whole term, so a lock that is free again counts as a change.
+        # The stream may skip a whole term, so each new revision of a free lock is treated as a change.
         state = (entry.lease.holder, entry.lease.duration) if entry.lease else entry.revision
         if self._states.get(entry.key) != state:
             self._states[entry.key] = state

@@ -1,4 +1,4 @@
-"""What the lease algorithm stores, and what it needs from a server."""
+"""The values that the lease algorithm stores, and the operations that it needs from a server."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -13,12 +13,12 @@ class Lease(NamedTuple):
     Attributes:
         name: the name of the lock.
         holder: identifies the claim, without revealing its owner value.
-        duration: for how many seconds others must see this value before they may take over.
-        renewed_at: differs in each write. It is never compared with a clock to decide who holds the lock.
+        duration: the seconds for which a waiter must see this value unchanged before it may take over.
+        renewed_at: changes with every write. It is never compared with a clock to decide who holds the lock.
         acquired_at: when the term began, by the holder's wall clock. It is used only for display.
         identity: the name of the instance.
-        token: the revision of the term's first write. That write itself has None, which a driver replaces on reading.
-            It stays None in a lease that another program holds.
+        token: the revision of the term's first write. That write can't know its own revision, so it contains None, and
+            the driver fills in the token when it reads the value. The token is None if another program holds the lease.
         metadata: a leader's metadata as JSON.
     """
 
@@ -33,7 +33,7 @@ class Lease(NamedTuple):
 
 
 Value = Lease | str | None
-"""A held lock, a record, or nothing."""
+"""A lease for a held lock, a string for a record, or None for a free lock or a missing key."""
 
 
 class Entry(NamedTuple):
@@ -41,10 +41,10 @@ class Entry(NamedTuple):
 
     Attributes:
         key: where the value is stored.
-        revision: rises with each write, even if the key was deleted in between. It is 0 if the key doesn't exist.
+        revision: increases with each write, even if the key was deleted in between. It is 0 if the key doesn't exist.
         value: what the key contains.
         written_at: the wall-clock time of the write, if it is known.
-        native: whatever else the driver needs in order to overwrite exactly this version.
+        native: any other data that the driver needs in order to overwrite exactly this version.
     """
 
     key: str
@@ -60,30 +60,30 @@ class Entry(NamedTuple):
 
 
 class Driver(Protocol):
-    """One session with the servers, in one event loop. Its requests raise `StoreError`; the caller adds the timeout."""
+    """One session with the servers, in one event loop. Requests raise `StoreError`. The caller applies the timeout."""
 
     @property
     def is_connecting(self) -> bool:
-        """Whether the session is still being set up in the background. A timeout doesn't abort that."""
+        """Whether the session is still being set up in the background. A request's timeout doesn't abort the setup."""
 
     @property
     def is_broken(self) -> bool:
-        """Whether new requests need another session."""
+        """Whether the session has failed, so that new requests need a new session."""
 
     async def read(self, key: str) -> Entry:
-        """Return the current version of a key. A missing permission is an error, never a missing key."""
+        """Return the current version of a key. If access is denied, raise an error instead of reporting no key."""
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
         """Replace `entry` and return the new version, or return None if the key has changed since it was read.
 
-        Writing None must also create a new version, so that a delayed write on top of `entry` fails.
+        Writing None must also create a new version, so that a delayed write that is based on `entry` fails.
         """
 
     async def read_locks(self) -> list[Entry]:
-        """Return at least the entries of all locks that are held."""
+        """Return the entries of all held locks. The result may include other entries too."""
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
         """Report all entries, and then their changes, until there is an error. Intermediate versions may be skipped."""
 
     async def aclose(self) -> None:
-        """Close the session, promptly even if the server is silent. This must be safe to repeat."""
+        """Close the session. This must be idempotent, and return promptly even if the server doesn't respond."""

@@ -1,4 +1,7 @@
-"""Decides when a lease has expired. The server doesn't say, and the times in a lease come from another machine."""
+"""Decides when a lease has expired.
+
+The server doesn't expire leases, and the times in a lease come from another machine's clock, so they can't be trusted.
+"""
 
 from datetime import UTC, datetime
 
@@ -9,15 +12,15 @@ from aioelect.stores._cas.driver import Entry
 class Expiry:
     """Applies client-go's rule: a lease has expired once we have seen it unchanged for its holder's duration.
 
-    We see a renewal only after it was sent, so we always start counting later than the holder does. If two threads
-    overwrite each other's notes, the count merely starts again.
+    We see a renewal only after it was sent, so our countdown always starts later than the holder's. If two threads
+    overwrite each other's observations, the countdown restarts, which is safe.
     """
 
     def __init__(self) -> None:
         self._first_seen: dict[str, dict[object, float]] = {}
 
     def observe(self, entry: Entry) -> float:
-        """Note an entry that has just been read. Return the seconds until this version may be taken, or 0."""
+        """Record an entry that has just been read. Return the seconds until its lease expires, or 0 if it is free."""
         lease = entry.lease
         if lease is None:
             self._first_seen.pop(entry.key, None)
@@ -25,10 +28,11 @@ class Expiry:
         now, renewal = clock.now(), (lease.holder, lease.renewed_at, lease.duration)
         seen = {**self._first_seen.get(entry.key, {})}
         since = seen.setdefault(renewal, now)
-        self._first_seen[entry.key] = dict(list(seen.items())[-2:])  # two, since a reply and an event may cross
+        # Keep the last two renewals, because a reply and a watch event may arrive out of order.
+        self._first_seen[entry.key] = dict(list(seen.items())[-2:])
         return max(0.0, lease.duration - (now - since))
 
 
 def seems_abandoned(written_at: datetime | None, duration: float) -> bool:
-    """Guess from the wall clock whether a lease has expired. This only decides whether it is worth waiting for."""
+    """Guess from the wall clock whether a lease has expired. The guess only decides whether the caller waits."""
     return written_at is None or (datetime.now(UTC) - written_at).total_seconds() > duration

@@ -1,4 +1,4 @@
-"""Chooses the session for each request: a slow session is kept, and a dead one is replaced."""
+"""Chooses the session for each request. A slow session is kept, and an unresponsive session is replaced."""
 
 import asyncio
 from collections import deque
@@ -18,15 +18,15 @@ Connect = Callable[[list[str]], Driver]
 
 _MAX_SESSIONS = 3
 _SPARE_LIFETIME = 30.0
-_STREAM_LIFETIME = 60.0  # a stream may have no heartbeat, so a dead connection looks like a quiet one
+_STREAM_LIFETIME = 60.0  # streams are reopened regularly, because a dead connection looks the same as an idle one
 
 
 class Session:
-    """A driver, and what is known about how well it works."""
+    """Wraps a driver, and tracks whether its server is responding."""
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
-        self.answered_at = clock.now()
+        self.last_reply_at = clock.now()
         self.pending: list[tuple[float, float]] = []  # the start and the timeout of each operation
         self.streams: set[asyncio.Timeout] = set()
         self.timed_out = False
@@ -40,28 +40,28 @@ class Session:
         return await self._request(self.driver.write(entry, value))
 
     async def read_locks(self) -> list[Entry]:
-        """Return at least the entries of all locks that are held."""
+        """Return the entries of all held locks. The result may include other entries too."""
         return await self._request(self.driver.read_locks())
 
-    def is_silent(self) -> bool:
-        """Return whether it has not answered for a quarter of a pending timeout, or is slow to connect."""
+    def is_unresponsive(self) -> bool:
+        """Return whether no reply has come for a quarter of a pending request's timeout, or connecting is too slow."""
         if self.timed_out and self.driver.is_connecting:
             return True
         now = clock.now()
-        return any(now - max(began, self.answered_at) > timeout / 4 for began, timeout in self.pending)
+        return any(now - max(began, self.last_reply_at) > timeout / 4 for began, timeout in self.pending)
 
     async def _request(self, request: Awaitable[T]) -> T:
         reply = await request
-        self.answered_at = clock.now()
+        self.last_reply_at = clock.now()
         return reply
 
 
 class Sessions:
-    """The sessions of one store in one event loop. There is only one, unless it falls silent.
+    """The sessions of one store in one event loop. A further session is opened only if none is responding.
 
     Args:
         server: the name of the server in error messages.
-        addresses: the servers. Each new session begins with the next one.
+        addresses: the addresses of the servers. Each new session tries a different address first.
         connect: opens a session.
     """
 
@@ -69,7 +69,7 @@ class Sessions:
         self._server = server
         self._connect = connect
         self._addresses = deque(addresses)
-        self._usable: list[Session] = []  # the one that completed an operation last comes first
+        self._usable: list[Session] = []  # the session that most recently completed an operation comes first
         self._open: set[Session] = set()  # includes the retired sessions, until they are closed
 
     @asynccontextmanager
@@ -83,9 +83,10 @@ class Sessions:
                 yield session
         except TimeoutError:
             session.timed_out = True
-            if session.is_silent() and not was_connecting:
+            if session.is_unresponsive() and not was_connecting:
                 self._retire(session)
-            raise StoreUnavailable(f"{self._server} didn't answer within {timeout:.3g} s", reason="timeout") from None
+            message = f"{self._server} didn't respond within {timeout:.3g} s"
+            raise StoreUnavailable(message, reason="timeout") from None
         else:
             self._usable.sort(key=lambda other: other is not session)
         finally:
@@ -110,13 +111,13 @@ class Sessions:
 
     def _choose(self) -> Session:
         for position, session in enumerate(self._usable.copy()):
-            is_unneeded = position > 0 and clock.now() - session.answered_at > _SPARE_LIFETIME
+            is_unneeded = position > 0 and clock.now() - session.last_reply_at > _SPARE_LIFETIME
             if session.driver.is_broken or (is_unneeded and not session.pending):
                 self._retire(session)
                 self._close_if_unused(session)
         for session in self._usable:
             # With a single address, another session would only repeat the same slow login.
-            if not session.is_silent() or (session.driver.is_connecting and len(self._addresses) <= 1):
+            if not session.is_unresponsive() or (session.driver.is_connecting and len(self._addresses) <= 1):
                 return session
         if len(self._usable) < _MAX_SESSIONS:
             self._usable.append(Session(self._connect(list(self._addresses))))
@@ -125,7 +126,7 @@ class Sessions:
         return self._usable[-1]
 
     def _retire(self, session: Session) -> None:
-        """Send no new requests over a session. Its pending ones may still be answered."""
+        """Stop using a session for new requests. Its pending requests may still complete."""
         if session in self._usable:
             self._usable.remove(session)
         for stream in session.streams:

@@ -1,4 +1,4 @@
-"""The writes of one claim to its lock."""
+"""The conditional writes with which one claim acquires, renews and releases its lock."""
 
 import hashlib
 import time
@@ -11,14 +11,14 @@ from aioelect.stores._cas.sessions import Session
 
 
 def holder_of(claim: Claim) -> str:
-    """Return what identifies a claim in a lease. It differs for each claim, and doesn't reveal the owner value."""
+    """Return the holder string for a claim's lease. It is unique to the claim, and doesn't reveal the owner value."""
     return f"{claim.identity}_{hashlib.sha256(claim.owner.encode()).hexdigest()[:24]}"
 
 
 class Tenure:
-    """Remembers the last version that a claim may overwrite, so that most renewals and releases take one request.
+    """Remembers the last version that a claim may overwrite, so that most renewals and releases need one request.
 
-    That is a version that the claim holds, or a free or expired one that it has tried to take.
+    This is either a version that the claim holds, or a free or expired version that the claim has tried to acquire.
     """
 
     def __init__(self, claim: Claim, entry: Entry) -> None:
@@ -26,12 +26,12 @@ class Tenure:
         self._claim = claim
         self._holder = holder_of(claim)
         self._entry = entry
-        self._last_overwritten: int | None = None  # the revision on top of which the latest write was sent
+        self._last_overwritten: int | None = None  # the revision that the latest write tried to replace
         self._epoch = time.time() - clock.now()
         self._acquired_at: datetime | None = self._now()
 
-    async def take(self, session: Session) -> bool:
-        """Become the holder. Return False if another write came first."""
+    async def acquire(self, session: Session) -> bool:
+        """Acquire the lock. Return False if another write came first."""
         lease = self._entry.lease
         if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
             self.token, self._acquired_at = lease.token, lease.acquired_at
@@ -42,20 +42,20 @@ class Tenure:
         return True
 
     async def extend(self, session: Session, seconds: float) -> bool:
-        """Keep the lock for this long. Return False if the claim doesn't hold it."""
+        """Extend the lease to `seconds` from now. Return False if the claim doesn't hold it."""
         return await self._write_if_held(session, seconds)
 
-    async def free(self, session: Session) -> bool:
-        """Give up the lock. Return False if the claim didn't hold it."""
-        # If `take` got no answer, its write may still be on its way. It will fail once there is a newer version.
+    async def release(self, session: Session) -> bool:
+        """Release the lock. Return False if the claim didn't hold it."""
+        # If `acquire` got no reply, its write may still be in flight. Writing a newer version makes that write fail.
         if not self._holds(self._entry) and await self._write(session, self._entry, None):
             return False
         return await self._write_if_held(session, None)
 
     async def _write_if_held(self, session: Session, seconds: float | None) -> bool:
         entry = self._entry
-        # An unanswered write, such as a concurrent renewal, may have replaced our version. Finding that out by a read
-        # is cheaper than by a conflict, since on an overloaded server it is the writes that are slow.
+        # A write whose reply we haven't received, such as a concurrent renewal, may have replaced our version. A read
+        # detects this more cheaply than a failed write, because writes are what is slow on an overloaded server.
         if entry.revision == self._last_overwritten:
             entry = await session.read(entry.key)
         while self._holds(entry):

@@ -1,4 +1,4 @@
-"""Requests to Consul's HTTP API, and what their errors mean."""
+"""Sends requests to Consul's HTTP API, and translates their errors."""
 
 import json
 import ssl
@@ -16,14 +16,19 @@ _CONNECTIONS = 64  # by default, an agent accepts 200 from one address
 
 
 class Reply(NamedTuple):
-    """A reply's JSON, or None for a missing key or a conflict, and the index at which a blocking query continues."""
+    """A reply from Consul.
+
+    Attributes:
+        body: the decoded JSON, or None for a missing key or a conflict.
+        raft_index: the index to pass to the next blocking query.
+    """
 
     body: Any
     raft_index: int
 
 
 class Client:
-    """A pool of connections to the first agent that accepts one. After a failure it is broken, and gets replaced."""
+    """A connection pool for the first reachable agent. After a failure, it is marked as broken and must be replaced."""
 
     def __init__(self, urls: Sequence[str], token: str | None, tls: ssl.SSLContext | None) -> None:
         self.is_broken = False
@@ -38,11 +43,11 @@ class Client:
         )
 
     async def request(self, method: str, path: str, body: object = None) -> Reply:
-        """Send a request for a path below /v1, which includes the query."""
+        """Send a request to the API. `path` is relative to /v1, and includes the query string."""
         try:
             return await self._request(method, path, body)
         except StoreUnavailable:
-            self.is_broken = True  # the next client begins with another agent
+            self.is_broken = True  # the next client will try another agent first
             raise
 
     async def aclose(self) -> None:
@@ -56,7 +61,7 @@ class Client:
                 # Following a redirect could send the token to another host.
                 async with self._session.request(method, f"{url}/v1/{path}", json=body, allow_redirects=False) as reply:
                     return _parse(reply.status, reply.headers.get("X-Consul-Index"), await reply.read())
-            except aiohttp.ClientConnectorError as error:  # nothing was sent, so another agent may be asked
+            except aiohttp.ClientConnectorError as error:  # nothing was sent, so it is safe to try another agent
                 if self._urls == [url]:
                     raise _from_exception(error) from None
                 self._urls = [other for other in self._urls if other != url] or [url]
@@ -68,7 +73,7 @@ class Client:
 async def _forbid_repeated_write(
     _: aiohttp.ClientSession, request: SimpleNamespace, params: aiohttp.TraceRequestHeadersSentParams
 ) -> None:
-    # aiohttp repeats a PUT whose reply was lost. The repetition would report our own write as a conflict.
+    # aiohttp retries a PUT whose reply was lost. The retry would report our own write as a conflict.
     if params.method == "PUT" and hasattr(request, "sent"):
         raise aiohttp.ClientConnectionError("the connection was closed before the reply")
     request.sent = True
@@ -82,7 +87,7 @@ def _parse(status: int, index: str | None, data: bytes) -> Reply:
             if index or (isinstance(body, dict) and "Results" in body):  # a read or a transaction
                 return Reply(body, int(index or 0))
     elif "ACL not found" in text:
-        raise StoreRejected("Consul doesn't know the ACL token: check token=", reason="authentication")
+        raise StoreRejected("Consul doesn't recognize the ACL token: check token=", reason="authentication")
     elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:  # a transaction reports this as a conflict
         advice = "pass a token= whose policy allows writing the store's key_prefix"
         raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
@@ -92,7 +97,7 @@ def _parse(status: int, index: str | None, data: bytes) -> Reply:
         raise StoreUnavailable(f"Consul is unavailable (HTTP {status}: {text.strip():.200})", reason="busy")
     elif status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         raise StoreRejected("the value is too large for Consul: shorten the metadata or the record")
-    message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL is Consul's HTTP API"
+    message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL points to Consul's API"
     raise StoreRejected(message, reason="configuration")
 
 

@@ -1,4 +1,4 @@
-"""Requests for Lease objects, and what their errors mean."""
+"""Sends requests for Lease objects, and translates their errors."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -27,7 +27,7 @@ class KubernetesDriver:
         self._client = source if isinstance(source, AsyncClient) else _configure(source)
         self._borrowed = self._client is source
         self._namespace = namespace
-        # An exec plugin may be slower than any request's timeout, so it runs in a task.
+        # An exec plugin may take longer than a request's timeout, so the login runs in a background task.
         user = self._client.config.user
         self._login = spawn(self._log_in()) if user and user.exec else None
 
@@ -82,7 +82,7 @@ class KubernetesDriver:
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
         async with self._request("watch"):
-            on_open()  # lightkube doesn't say when a watch is open, but the watch begins with all existing Leases
+            on_open()  # this is early, but no change is missed: the watch begins by sending all existing Leases
             # Never resume from a version. After "410 Gone", even a Lease's current version may be too old.
             async for change, resource in self._client.watch(coordination_v1.Lease, namespace=self._namespace):
                 entry = decode(resource)
@@ -96,7 +96,7 @@ class KubernetesDriver:
             await self._client.aclose()
 
     async def _log_in(self) -> None:
-        # Any request makes lightkube run the plugin and keep the token. The next request will report what is wrong.
+        # Any request makes lightkube run the plugin and cache the token. The next request will report any error.
         with suppress(Exception):
             async with asyncio.timeout(_LOGIN_TIMEOUT):
                 await self._client.get(coordination_v1.Lease, "aioelect-login", namespace=self._namespace)
@@ -107,7 +107,7 @@ class KubernetesDriver:
             await asyncio.wait({self._login})
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - lightkube lets the errors of all its dependencies through
+        except Exception as error:  # noqa: BLE001 - lightkube doesn't wrap the errors of its dependencies
             if isinstance(error, httpx2.TimeoutException):
                 self.is_broken = True  # the client's other connections may be dead too
             raise _translate(error, verb, self.namespace) from None
@@ -132,10 +132,10 @@ def _translate(error: Exception, verb: str, namespace: str) -> StoreError:
         case ConfigError() | FileNotFoundError():
             return StoreRejected(f"{failed} ({error}): check the user in your kubeconfig", reason="authentication")
         case httpx2.TimeoutException():
-            return StoreUnavailable(f"{failed}: no answer", reason="timeout")
+            return StoreUnavailable(f"{failed}: the request timed out", reason="timeout")
         case httpx2.ConnectError() if "CERTIFICATE_VERIFY_FAILED" in str(error):
             return StoreRejected(f"{failed} ({error}): check the cluster's certificate-authority", reason="tls")
-        case _:  # the text may quote a header
+        case _:  # only the type is shown, because the error's text may contain a header with a token
             return StoreUnavailable(f"{failed}: {type(error).__name__}", reason="connection")
 
 

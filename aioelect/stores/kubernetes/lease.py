@@ -1,4 +1,4 @@
-"""How a lock or a record is written in a Lease object, so that client-go understands it."""
+"""Converts locks and records to and from Lease objects, in a format that is compatible with client-go."""
 
 import hashlib
 import math
@@ -15,12 +15,12 @@ from aioelect.stores._cas.driver import Entry, Kind, Lease, Value
 _PART = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _VALID = re.compile(rf"{_PART}(\.{_PART})*")
 _MAPPED = re.compile(r"(lock|record)-[0-9a-f]{24}$")
-_PREFIX = "aioelect/"  # of our annotations
-_USUAL_DURATION = 15
+_PREFIX = "aioelect/"  # the prefix of our annotations
+_DEFAULT_DURATION = 15
 
 
 def lease_name(kind: Kind, name: str) -> str:
-    """Return a lock's name as it is if Kubernetes allows it. Other names get a hash, so that no two collide."""
+    """Return the name of the Lease. Records and names that are invalid in Kubernetes get a hash to avoid collisions."""
     if kind == "lock" and _VALID.fullmatch(name) and not _MAPPED.search(name):
         return name
     digest = hashlib.sha256(name.encode()).hexdigest()[:24]
@@ -38,7 +38,7 @@ def decode(resource: coordination_v1.Lease) -> Entry:
     lease = Lease(
         name=ours.get("name", key),
         holder=holder,
-        duration=spec.leaseDurationSeconds or _USUAL_DURATION,
+        duration=spec.leaseDurationSeconds or _DEFAULT_DURATION,
         renewed_at=spec.renewTime,
         acquired_at=spec.acquireTime,
         identity=holder,
@@ -52,11 +52,11 @@ def decode(resource: coordination_v1.Lease) -> Entry:
 
 
 def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1.Lease:
-    """Return the Lease object that replaces `entry`. It keeps the fields that others have added."""
+    """Return the Lease object that replaces `entry`. Fields that other programs have added are preserved."""
     if entry.revision:
         # The copy includes the uid. Without it, an update would recreate a deleted Lease.
         meta, spec = copy(entry.native.metadata), copy(entry.native.spec or LeaseSpec())
-        meta.managedFields = None  # the server keeps them
+        meta.managedFields = None  # the server preserves this field if it is omitted
     else:
         labels = {"app.kubernetes.io/managed-by": "aioelect"}
         meta, spec = ObjectMeta(name=entry.key, namespace=namespace, labels=labels), LeaseSpec()
@@ -64,7 +64,7 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
     ours: dict[str, str | None]
     if isinstance(value, str):
         ours = {"record": value}
-    elif value is None:  # as client-go releases
+    elif value is None:  # client-go writes the same values on release
         spec.holderIdentity, spec.leaseDurationSeconds = "", 1
         spec.acquireTime = spec.renewTime = _micro_time(None)
         ours = {"holder": None, "metadata": None, "token": None}

@@ -23,17 +23,20 @@ _VERBS: dict[str, tuple[Literal["note", "warning", "error"], str]] = {
 
 
 class KubernetesStore(CasStore):
-    """Locks on Kubernetes Leases, by the rules of client-go's `leaderelection`, with which it can share a Lease.
+    """Stores locks and records in Kubernetes Leases. Needs the extra `kubernetes`.
 
-    It suits a few long-lived names: each name leaves a Lease behind, and each renewal is a write to the cluster's etcd.
-    The account needs the verbs get, create, update and watch on Leases, and list for listing the locks. The ttl must be
-    at least 1 s.
+    The store follows the rules of client-go's `leaderelection` package, so it can share a Lease with a Go program. Use
+    it for a small number of long-lived names, because each name leaves a Lease behind, and each renewal is a write to
+    the cluster's etcd. The ttl must be at least 1 s.
+
+    The account needs the verbs get, create, update and watch on Leases. To list the locks, it also needs list.
 
     Args:
-        client: a function that returns a new `lightkube.AsyncClient`. The store calls it for each event loop and when
-            a client stops answering, and closes what it gets. Alternatively, a client of yours, which the store uses as
-            it is and never closes. The default uses the pod's service account, KUBECONFIG or ~/.kube/config.
-        namespace: where the Leases are. Default: the namespace of the pod, or of the kubeconfig's context.
+        client: a function that returns a new `lightkube.AsyncClient`. The store calls the function once per event
+            loop, and again if a client stops responding, and it closes these clients. You can also pass an existing
+            client, which the store never replaces or closes. By default, the credentials come from the pod's service
+            account, KUBECONFIG or ~/.kube/config.
+        namespace: the namespace of the Leases. Default: the namespace of the pod, or of the kubeconfig's context.
 
     Raises:
         ConfigurationError: If an argument is invalid. Missing credentials raise `StoreRejected` at the first request.
@@ -73,4 +76,4 @@ class KubernetesStore(CasStore):
 
     def check_ttl(self, ttl: float) -> None:
         if ttl < 1:
-            raise validation.invalid_argument("ttl", ttl, "at least 1 s, since a Kubernetes Lease counts whole seconds")
+            raise validation.invalid_argument("ttl", ttl, "at least 1 s, since a Lease's duration is in whole seconds")

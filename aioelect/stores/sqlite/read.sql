@@ -1,4 +1,4 @@
--- Answers a batch of reads with a JSON array. `batch` has one row for each `Request`.
+-- Returns the replies to a batch of reads as a JSON array. `batch` has one row for each `Request`.
 SELECT json_group_array(json(CASE action
     WHEN 'read_record' THEN json_quote((SELECT value FROM records WHERE name = batch.name))
 
@@ -22,13 +22,13 @@ SELECT json_group_array(json(CASE action
         WHERE expires > :now
     )
 
-    -- A value that changes with each grant and release, but not with a renewal.
+    -- A value that changes with each acquisition and release, but not with a renewal.
     WHEN 'terms' THEN (
         SELECT json_group_array(json_array(token, released)) FROM locks
         WHERE name = batch.name AND permit BETWEEN batch.low AND batch.high
     )
 
-    -- The time from which a waiter can succeed: 0 if a permit is available to it, and otherwise the next expiry.
+    -- When the waiter should try again: 0 if a permit is available to it, and otherwise the time of the next expiry.
     WHEN 'next_chance' THEN (
         SELECT CASE WHEN count(*) < batch.high - batch.low + 1 THEN 0 ELSE min(expires) END FROM (
             SELECT expires FROM locks WHERE name = batch.name AND permit BETWEEN batch.low AND batch.high

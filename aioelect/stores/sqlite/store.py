@@ -24,7 +24,7 @@ _PERMIT_NAME = re.compile(r"(.*)#(0|[1-9][0-9]{0,8})")
 
 
 class _Locks:
-    """The requests for a lock or, with `permits`, for any permit of a semaphore."""
+    """Sends the requests for a lock or, if `permits` is given, for any permit of a semaphore."""
 
     def __init__(self, workers: PerLoop[Worker], permits: int | None = None) -> None:
         self._workers = workers
@@ -53,7 +53,7 @@ class _Locks:
         return Request(action, *rows, claim.waiter, claim.owner, claim.ttl, claim.identity, claim.metadata)
 
     def _rows(self, name: str) -> tuple[str, int, int]:
-        """Return the name and the range of permits by which the table of locks knows a name."""
+        """Return the name and the range of permits that identify this lock or semaphore in the `locks` table."""
         if self._permits:
             return name, 0, self._permits - 1
         if found := _PERMIT_NAME.fullmatch(name):
@@ -71,19 +71,20 @@ class _Locks:
 
 
 class SqliteStore(_Locks):
-    """Locks and records in a SQLite file, for several processes on one machine. It needs no server and no extra.
+    """Stores locks and records in a SQLite file, for several processes on one machine. It needs no server or extra.
 
-    Only processes that open the same file exclude each other. If each container or host has a file of its own, each
-    elects its own leader, and nothing reports it. Network file systems are not supported.
+    Only processes that open the same file exclude each other. If each container or host has its own file, each of them
+    elects its own leader, and no error is raised. Network file systems are not supported.
 
-    The file is created by the first write. Each event loop that uses the store gets one thread, which ends when idle.
+    The file is created by the first write. Each event loop that uses the store starts one thread, which exits when
+    it is idle.
 
     Args:
         path: a file that only aioelect uses, in a directory that exists and is writable. A relative path is resolved
-            at once, and the result is logged at level INFO.
+            immediately, and the result is logged at level INFO.
 
     Raises:
-        ConfigurationError: If `path` doesn't name a file. If the file can't be used, the first request raises
+        ConfigurationError: If `path` is not a file path. If the file can't be used, the first request raises
             `StoreRejected`.
 
     Examples:

@@ -19,7 +19,7 @@ from aioelect.stores.sqlite.database import Busy, Database, Request, Write
 
 _WRITES = get_args(Write)
 _SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
-_IDLE_CHECK = 5.0  # how often an idle thread checks whether its loop was closed without a shutdown
+_IDLE_CHECK = 5.0  # seconds between an idle thread's checks for an event loop that was closed without cleanup
 _CLOSE_TIMEOUT = 1.0
 _UNKNOWN = object()
 
@@ -37,7 +37,7 @@ class _Watch:
     hint_at: float = math.inf
 
     def update(self, reply: Any) -> None:
-        """Wake a waiter when it can succeed, and any other watcher when the reply has changed."""
+        """Schedule a notification: for a waiter, when it can acquire the lock; for others, when the reply changes."""
         if self.request.action == "next_chance":
             self.hint_at = reply
         elif reply != self.last_reply:
@@ -46,10 +46,10 @@ class _Watch:
 
 
 class Worker:
-    """Carries out requests in batches, and polls the file on behalf of watchers.
+    """Executes requests in batches, and polls the file on behalf of watchers.
 
-    All pending writes share the next commit, so a renewal waits for at most one commit before its own. Writes keep
-    their order, so a release never overtakes the acquisition that it undoes.
+    All pending writes share the next commit, so a renewal waits for at most one commit before its own. Writes are
+    executed in order, so a release never overtakes the acquisition that it undoes.
     """
 
     def __init__(self, path: Path) -> None:
@@ -59,23 +59,23 @@ class Worker:
         self._watches: set[_Watch] = set()
         self._stopping = False
         self._stopped: asyncio.Future[None] = self._loop.create_future()
-        # Only the thread uses these.
+        # Only the worker thread uses the following attributes.
         self._database = Database(path)
         self._version: object = None
         self._changed_at = clock.now()
-        # An executor rejects work once the main thread has ended, and under gevent, `Thread.start()` would switch to
-        # other greenlets in the middle of an iteration of the event loop.
+        # The higher-level APIs don't work here. An executor rejects work once the main thread has exited, and under
+        # gevent, `Thread.start()` would switch to other greenlets in the middle of an iteration of the event loop.
         _thread.start_new_thread(self._run, ())
 
     async def call(self, request: Request, timeout: float) -> Any:
-        """Return the reply to a request. After a timeout or a cancellation, it is dropped unless it has started."""
+        """Return the reply to a request. On timeout or cancellation, a request that hasn't started is dropped."""
         call = _Call(request, self._loop.create_future())
         self._inbox.put(call)
         try:
             async with asyncio.timeout(timeout):
                 return await call.reply
         except TimeoutError:
-            message = f"no access to {self._path} in time: the disk is slow, or a stopped process has locked the file"
+            message = f"timed out waiting for {self._path}: the disk is slow, or a stopped process has locked the file"
             raise StoreUnavailable(message, reason="timeout") from None
 
     @contextmanager
@@ -120,7 +120,7 @@ class Worker:
         return [call for call in received if call]
 
     def _attempt(self, run: Callable[[Sequence[Request]], list[Any]], calls: list[_Call]) -> list[_Call]:
-        """Run the calls that are still awaited as one batch. Return those that have to be repeated."""
+        """Execute the calls that are still awaited as one batch. Return the calls that have to be retried."""
         calls = [call for call in calls if not call.reply.done()]
         if calls:
             try:
@@ -132,7 +132,7 @@ class Worker:
         return []
 
     def _poll_interval(self) -> float:
-        """Poll often just after a change, since the next tends to follow soon, and rarely while the file is idle."""
+        """Return a short interval just after a change, since another often follows, and a longer one while idle."""
         if not self._watches:
             return _IDLE_CHECK
         return min(max((clock.now() - self._changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL)
@@ -141,7 +141,7 @@ class Worker:
         watches = list(self._watches.copy())
         if not watches:
             return
-        with suppress(Busy, StoreError):  # the next poll that succeeds sees what has changed
+        with suppress(Busy, StoreError):  # the next successful poll will detect any changes
             version = self._database.version()
             if version != self._version or any(watch.last_reply is _UNKNOWN for watch in watches):
                 replies = self._database.read([watch.request for watch in watches])

@@ -1,4 +1,4 @@
-"""One ZooKeeper session for asyncio. kazoo does the work, in its own threads."""
+"""An asyncio wrapper for one ZooKeeper session. kazoo performs the I/O in its own threads."""
 
 import asyncio
 import logging
@@ -18,17 +18,17 @@ from kazoo.security import make_digest_acl
 
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
-_CONNECT_TIMEOUT = 10.0  # for each server; kazoo divides the session timeout by their number
+_CONNECT_TIMEOUT = 10.0  # per server; kazoo divides the session timeout by the number of servers
 _SESSION_TIMEOUT = 30.0
 _CLOSE_TIMEOUT = 0.5
 _MAX_REQUESTS = 128  # kazoo wakes its thread through a socket pair, which would block the event loop if it were full
 
 # kazoo logs each failed connection attempt as a warning, and the password at level DEBUG.
-_SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - a logger that no configuration reaches
+_SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - unregistered, so no configuration can enable it
 
 
 class Client:
-    """Connects to the first server that accepts it. It never reconnects: after any failure, it is `broken`.
+    """Connects to the first reachable server. The client never reconnects, so it must be replaced after any failure.
 
     Attributes:
         connected: set once the connection attempts are over, whether or not one has succeeded.
@@ -57,16 +57,16 @@ class Client:
         threading.Thread(target=self._run, name="aioelect-zookeeper", daemon=True).start()
 
     async def call(self, send: Callable[[KazooClient], Any]) -> Any:
-        """Send a request by one of kazoo's `*_async` methods, and return its result or raise kazoo's exception."""
+        """Send a request with one of kazoo's `*_async` methods, and return its result or raise kazoo's exception."""
         await self.connected.wait()
         async with self._slots:
-            answered = self._loop.create_future()
+            reply = self._loop.create_future()
             if not self.broken.done():
-                send(self._kazoo).rawlink(lambda result: self.call_soon(answered.set_result, result))
-            await asyncio.wait({answered, self.broken}, return_when=asyncio.FIRST_COMPLETED)
-        if not answered.done():
+                send(self._kazoo).rawlink(lambda result: self.call_soon(reply.set_result, result))
+            await asyncio.wait({reply, self.broken}, return_when=asyncio.FIRST_COMPLETED)
+        if not reply.done():
             raise self.connection_error()
-        return answered.result().get_nowait()
+        return reply.result().get_nowait()
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
         """Run a callback in the event loop. kazoo's threads call this."""
@@ -79,10 +79,11 @@ class Client:
         if isinstance(error, ssl.SSLCertVerificationError):
             message = f"can't verify ZooKeeper's certificate ({error.verify_message}): check the host name and tls="
             return StoreRejected(message, reason="tls")
-        return StoreUnavailable(f"no connection to ZooKeeper: {error or 'it was closed'}", reason="connection")
+        message = f"no connection to ZooKeeper: {error or 'the connection was closed'}"
+        return StoreUnavailable(message, reason="connection")
 
     async def aclose(self) -> None:
-        """End the session, politely if the server answers."""
+        """Close the session gracefully, or abort the connection if the server doesn't respond."""
         self._break()
         try:
             await asyncio.wait({self._closed}, timeout=_CLOSE_TIMEOUT)
@@ -90,7 +91,8 @@ class Client:
             self._handler.abort()
 
     def _run(self) -> None:
-        # Stopping blocks, and a thread can't be started for it while the interpreter exits. So this one waits here.
+        # `stop()` blocks, and no new thread can be started for it during interpreter shutdown. This thread is therefore
+        # started in advance, and waits until the client is closed.
         try:
             self._kazoo.start_async()
             self._closing.wait()
@@ -111,7 +113,7 @@ class Client:
 
 
 def translate(error: exceptions.KazooException, path: str) -> StoreError:
-    """Return the store error for one of kazoo's."""
+    """Convert a kazoo exception to a `StoreError`."""
     match error:
         case exceptions.NoAuthError():
             advice = "check user= and password=, and the ACLs of that node and its parent"
@@ -149,18 +151,18 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
         return self._socket
 
     def sleep_func(self, seconds: float) -> None:
-        """Pause between two rounds of connection attempts."""
+        """Report the failure and stop connecting. kazoo calls this method after it has tried every server."""
         self._aborted = True
         self._on_all_servers_failed()
         time.sleep(seconds)
 
     def select(self, readers: list[socket.socket], *args: object) -> Any:
-        # Several replies may share a TLS record, and the system can't see those that are already decrypted.
+        # Several replies may share a TLS record, and select() doesn't report data that is already decrypted.
         buffered = [reader for reader in readers if isinstance(reader, ssl.SSLSocket) and reader.pending()]
         return (buffered, [], []) if buffered else super().select(readers, *args)
 
     def abort(self) -> None:
-        """Wake kazoo's thread if it is waiting for a silent server."""
+        """Wake kazoo's thread if it is waiting for an unresponsive server."""
         self._aborted = True
         if self._socket:
             with suppress(OSError):

@@ -1,8 +1,9 @@
 """Reads and conditional writes of ZooKeeper nodes.
 
 A node's version restarts at 0 if the node is deleted and created again, so the version alone would let an old holder
-overwrite a new one. Each node therefore has a child with a random name, its marker, and each write is a transaction
-that checks both. Unlike comparing the node's `czxid` beforehand, this is atomic and takes no additional round trip.
+overwrite a new one. Each node therefore has a child with a random name, called the marker. Each write is a
+transaction that checks both the version and the marker. Unlike comparing the node's `czxid` beforehand, this check is
+atomic and needs no additional round trip.
 """
 
 import asyncio
@@ -54,7 +55,8 @@ class ZooKeeperDriver:
         return self._client.broken.done()
 
     async def read(self, key: str) -> Entry:
-        # These are answered in order. If the node is replaced in between, the marker is the old one and a write fails.
+        # The server executes these requests in order. If the node is replaced between them, we get the old node's
+        # marker, so a write that is based on this read fails.
         _, markers, node = await asyncio.gather(self._sync(key), self._children(key), self._get(key))
         return self._decode(key, node, min(markers, default=None))
 
@@ -74,7 +76,7 @@ class ZooKeeperDriver:
             transaction.set_data(f"/{key}", data, version.number)
             return transaction.commit_async()
 
-        # Requests are carried out in order, so creating the folders takes no additional round trip.
+        # Requests are executed in order, so creating the parent nodes needs no additional round trip.
         folders = [] if entry.revision else [key[:index] for index, char in enumerate(key) if char == "/"]
         results: Any
         *denied, results = await asyncio.gather(*map(self._create_folder, folders), self._call(key, commit))
@@ -93,7 +95,7 @@ class ZooKeeperDriver:
         return await self._read_all(f"{folder}/{name}" for name in names)
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
-        # A watch fires only once. Reading the folder or node again sets the next one.
+        # A watch fires only once. Reading the folder or node again sets a new watch.
         folders = {self._layout.locks, self._layout.records}
         watched: set[str] = set()
         changed, is_open = set(folders), False
@@ -116,7 +118,10 @@ class ZooKeeperDriver:
         await self._client.aclose()
 
     async def _read_all(self, keys: Iterable[str], watcher: _Watcher | None = None) -> list[Entry]:
-        """Return entries that can't be overwritten, since they have no marker. Skip the nodes of other programs."""
+        """Read several nodes, and skip those that another program has written.
+
+        The markers are not read, so the returned entries can't be passed to `write()`.
+        """
         entries, remaining = [], list(keys)
         while remaining:
             batch, remaining = remaining[:_BATCH], remaining[_BATCH:]
@@ -130,7 +135,7 @@ class ZooKeeperDriver:
             return Entry(key)
         data, stat = node
         entry = self._layout.decode(key, stat.mzxid, data or b"")
-        written_at = datetime.fromtimestamp(stat.last_modified, UTC)  # the server's clock is the more reliable one
+        written_at = datetime.fromtimestamp(stat.last_modified, UTC)  # more reliable than the holder's clock
         return entry._replace(written_at=written_at, native=_Version(stat.version, marker))
 
     def _on_event(self, event: WatchedEvent) -> None:
@@ -142,7 +147,7 @@ class ZooKeeperDriver:
         self._changed.notify()
 
     async def _create_folder(self, key: str) -> bool:
-        """Return whether the permission was denied. That may also happen if the folder exists, and is then harmless."""
+        """Create a parent node, and return whether access was denied. A denial is harmless if the node exists."""
         try:
             await self._client.call(lambda kazoo: kazoo.create_async(f"/{key}"))
         except exceptions.KazooException as error:  # the write that follows reports any other problem

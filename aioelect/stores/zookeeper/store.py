@@ -15,14 +15,15 @@ _HOST = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(:\d{1,5})?")
 
 
 class ZooKeeperStore(CasStore):
-    """Locks and records in ZooKeeper, where no failover loses them. Needs the extra `zookeeper`.
+    """Stores locks and records in ZooKeeper, where they survive a failover. Needs the extra `zookeeper`.
 
-    The algorithm is that of client-go's `leaderelection`, on conditional writes. No lock depends on a ZooKeeper
-    session, so any ttl works, but the store can't share a lock with the recipes of Curator or kazoo. It suits a few
-    long-lived names: each name leaves a node behind, and waiters are served in no particular order.
+    The store uses the algorithm of client-go's `leaderelection` package, which is based on conditional writes. Locks
+    don't depend on ZooKeeper sessions, so any ttl works, but the store can't share a lock with the lock recipes of
+    Curator or kazoo. Use it for a small number of long-lived names, because each name leaves a node behind. Waiters are
+    served in no particular order.
 
     Args:
-        hosts: the servers, as a list of "HOST[:PORT]" or as one string with commas. The default port is 2181.
+        hosts: the servers, as a list of "HOST[:PORT]" or as a comma-separated string. The default port is 2181.
         user: the user name for digest authentication. Only this user may access the nodes that the store creates.
         password: the user's password.
         tls: enables TLS, for example `ssl.create_default_context()`. Default: no encryption.
@@ -47,8 +48,9 @@ class ZooKeeperStore(CasStore):
         prefix: str = "aioelect",
     ) -> None:
         servers = hosts.split(",") if isinstance(hosts, str) else list(hosts)
-        if not servers or not all(map(_is_host, servers)):  # they are not shown, since one may contain a password
-            message = "hosts: expected one or more like 'host:2181'; pass user=, password= and prefix= separately"
+        if not servers or not all(map(_is_host, servers)):
+            # The message doesn't quote the argument, since it may contain a password.
+            message = "hosts: expected addresses like 'host:2181'; pass user=, password= and prefix= separately"
             raise ConfigurationError(message, reason="hosts")
         if (user is None) != (password is None):
             raise ConfigurationError("pass both user and password, or neither", reason="user")
