@@ -1,4 +1,4 @@
-"""The kinds of deployment, and what the words in the table mean."""
+"""The kinds of deployment, and assertions for the outcomes that the tables of guarantees name."""
 
 import asyncio
 import sqlite3
@@ -23,7 +23,7 @@ def on(*kinds: str) -> pytest.MarkDecorator:
 
 
 async def renew(term: Term) -> None:
-    """Try until the store answers."""
+    """Renew the lock, retrying until the store responds."""
     async with asyncio.timeout(PATIENCE):
         while True:
             try:
@@ -33,7 +33,7 @@ async def renew(term: Term) -> None:
 
 
 async def start_work(term: Term) -> asyncio.Event:
-    """Work until cancelled. The event says that the work has ended."""
+    """Start work that runs until it is cancelled. Return an event that is set when the work has ended."""
     ended = asyncio.Event()
 
     async def work() -> None:
@@ -62,7 +62,7 @@ def assert_fenced(older: int, newer: int) -> None:
 
 
 async def assert_overlap(older: Term, rival: Instance) -> None:
-    """Both hold the name, but a guard refuses the older."""
+    """Assert that both instances hold the lock, and that a fencing guard rejects the older token."""
     newer = await rival.poll(older.name)
     assert older.is_valid and newer.is_valid
     assert_fenced(older.token, newer.token)

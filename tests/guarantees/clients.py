@@ -1,4 +1,4 @@
-"""The client's side of a deployment. Child processes import this, too."""
+"""Builds the stores and locks that connect to a deployment. Child processes also import this module."""
 
 from functools import partial
 from pathlib import Path
@@ -16,9 +16,9 @@ TESTS = str(Path(__file__).parents[1])
 class Address(NamedTuple):
     kind: str
     ports: list[int]
-    via: list[int]  # for each port, that of its proxy
+    via: list[int]  # the port of the proxy in front of each server
     longest_ttl: float
-    path: str  # of the kubeconfig or the SQLite file
+    path: str  # the path of the kubeconfig or the SQLite file
 
 
 def make_store(address: Address) -> stores.Store:

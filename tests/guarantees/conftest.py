@@ -1,4 +1,4 @@
-"""The tests behind docs/stores/guarantees.md. Each has real servers, and two instances, `a` and `b`."""
+"""Fixtures for the tests of docs/stores/guarantees.md. Each test has real servers and two instances, `a` and `b`."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, aclosing, asynccontextmanager
@@ -24,7 +24,7 @@ def deployments(environment: dict[str, str]) -> Iterator[Callable[[str], Deploym
 
 @pytest.fixture
 def deployment(kind: str, deployments: Callable[[str], Deployment]) -> Deployment:
-    """Shared by the tests of a module."""
+    """Return the servers, which all tests in a module share."""
     return deployments(kind)
 
 

@@ -1,4 +1,4 @@
-"""Each kind of store on real servers, behind one interface: how to connect, and how to make it fail."""
+"""Starts real servers for each kind of store, with a common interface for connecting and for injecting faults."""
 
 import asyncio
 import re
@@ -31,15 +31,15 @@ PATIENCE = 40.0
 @dataclass
 class Deployment:
     kind: str
-    servers: list[Upstream] = field(default_factory=list)  # all that a client may talk to
-    masters: list[Server] = field(default_factory=list)  # the Redis servers that get the locks
+    servers: list[Upstream] = field(default_factory=list)  # every server that a client may connect to
+    masters: list[Server] = field(default_factory=list)  # the Redis servers that store the locks
     replica: Server | None = None
     group: SentinelGroup | Cluster | Postgres | Etcd | Kubernetes | Ensemble | None = None
     file: Path | None = None  # for SQLite
     longest_ttl: float = LONG
 
     def address(self, network: "Network | None" = None) -> Address:
-        """Say how to connect: directly, or through the proxies of a network."""
+        """Return the address for connecting directly, or through the proxies of `network`."""
         ports = [server.port for server in self.servers]
         via = [proxy.port for proxy in network.proxies] if network else ports
         path = self.group.kubeconfig if isinstance(self.group, Kubernetes) else self.file
@@ -52,7 +52,7 @@ class Deployment:
         return name
 
     async def prepare(self) -> None:
-        """Do what a user does once, before the first lock."""
+        """Perform the one-time setup that a store needs before its first lock."""
         store = make_store(self.address())
         if isinstance(store, QuorumStore):
             await store.commission(timeout=PATIENCE)
@@ -62,7 +62,7 @@ class Deployment:
     async def network(self) -> AsyncIterator["Network"]:
         async with AsyncExitStack() as stack:
             network = Network([await stack.enter_async_context(Proxy(server, raw=True)) for server in self.servers])
-            if self.kind == "sentinel":  # the sentinels have to name the proxy of the master
+            if self.kind == "sentinel":  # the sentinels must report the address of the master's proxy
                 address = self.address(network)
                 via = {b"%d" % old: b"%d" % new for old, new in zip(address.ports, address.via, strict=True)}
                 for proxy in network.proxies[:3]:
@@ -111,7 +111,7 @@ class Deployment:
                 ensemble.delete("aioelect")
 
     def make_room(self, name: str) -> None:
-        """Redis evicts the keys of a name. The others drop only dead rows and old revisions."""
+        """Reclaim space. Redis evicts the lock's keys, while other servers drop only dead rows and old revisions."""
         for master in self.masters:
             evict(master, name)
         match self.group:
@@ -120,7 +120,7 @@ class Deployment:
             case (Etcd() as etcd) | Kubernetes(server=ApiServer(etcd=etcd)):
                 revision = etcd.leader.ask("kv/put", {"key": "eA=="})["header"]["revision"]
                 etcd.leader.ask("kv/compaction", {"revision": revision})
-            case Ensemble() as ensemble:  # they have no eviction, however much is written
+            case Ensemble() as ensemble:  # these servers never evict keys, however much is written
                 for number in range(10):
                     ensemble.put(f"ballast/{number}", bytes(400_000))
 
@@ -140,7 +140,7 @@ def evict(server: Server, name: str) -> None:
 def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: int = 1) -> Iterator[Deployment]:
     """Start the servers. With "quorum-3/minority", only a minority gets the `environment`.
 
-    `members` is the size of a ZooKeeper or Consul cluster. Those start slowly, so most tests use a single server.
+    `members` is the size of a ZooKeeper or Consul cluster. Clusters start slowly, so most tests use a single server.
     """
     kind, _, minority = kind.partition("/")
     durable: dict[str, Any] = {"appendonly": "yes", "appendfsync": "always", "environment": environment}
@@ -176,13 +176,13 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: 
                 found = Deployment(kind, [*masters], masters)
                 if kind in ("replica", "min_replicas"):
                     found.replica = start(closing(start_replica_of(masters[0], environment=environment)))
-        found.fail_over_after(3_600_000)  # only when a test asks for it
+        found.fail_over_after(3_600_000)  # disables failover until a test enables it
         yield found
 
 
 @dataclass
 class Network:
-    """The ways from one instance to all servers."""
+    """The fault proxies between one instance and all servers."""
 
     proxies: list[Proxy]
 
@@ -198,7 +198,7 @@ class Network:
         return any(rule.hits for proxy in self.proxies for rule in proxy.rules)
 
     def reconnect(self, to: Upstream | None = None) -> None:
-        """Close all connections, and let new ones through."""
+        """Close all connections, and accept new connections without faults."""
         for proxy in self.proxies:
             proxy.upstream = to or proxy.upstream
             proxy.cut()
@@ -207,7 +207,7 @@ class Network:
 
 
 class Instance:
-    """To the servers, it looks like a process of its own. All have the same identity, which must not matter."""
+    """Simulates a separate process. All instances have the same identity, which must not affect safety."""
 
     def __init__(self, deployment: Deployment, network: Network) -> None:
         self.network = network
@@ -221,7 +221,7 @@ class Instance:
         return term
 
     async def try_acquire(self, name: str) -> Term | None:
-        """Ask until the store answers yes or no."""
+        """Make one attempt to acquire the lock, retrying only while the store is unavailable."""
         async with asyncio.timeout(PATIENCE):
             while True:
                 try:
@@ -232,7 +232,7 @@ class Instance:
                     await asyncio.sleep(0.05)
 
     async def poll(self, name: str) -> Term:
-        """Take the name as soon as it is free, even if the store gives no hint of that."""
+        """Acquire the lock as soon as it is free, even if the store sends no notification."""
         return await eventually(lambda: self.try_acquire(name), PATIENCE)
 
     async def aclose(self) -> None:

@@ -1,4 +1,4 @@
-"""The wall clocks of the servers are wrong."""
+"""What happens when the servers' wall clocks are wrong."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -26,14 +26,16 @@ def environment(clock: WrongClock) -> dict[str, str]:
 
 
 @on(*AFFECTED)
-async def test_jump(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+async def test_forward_clock_jump_allows_an_overlap_until_the_next_renewal(
+    clock: WrongClock, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     clock.step(LONG + 1)
     await assert_overlap_until_renewal(term, b)
 
 
 @on(*AFFECTED, "advisory")
-async def test_jump_back(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_survives_a_backward_clock_jump(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     clock.step(-20)
     await assert_kept(term, b)
@@ -43,7 +45,9 @@ async def test_jump_back(clock: WrongClock, a: Instance, b: Instance, name: str)
 
 
 @on(*AFFECTED)
-async def test_fast(clock: WrongClock, a: Instance, b: Instance, name: str) -> None:
+async def test_fast_clock_allows_an_overlap_with_a_disconnected_holder(
+    clock: WrongClock, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name, ttl=30)
     a.network.cut()
     async with clock.running(20):
@@ -52,7 +56,9 @@ async def test_fast(clock: WrongClock, a: Instance, b: Instance, name: str) -> N
 
 @on(*UNAFFECTED)
 @pytest.mark.parametrize("how", ["jumps", "runs fast"])
-async def test_unaffected(clock: WrongClock, a: Instance, b: Instance, name: str, how: str) -> None:
+async def test_wrong_clocks_do_not_affect_a_quorum_majority_or_an_advisory_lock(
+    clock: WrongClock, a: Instance, b: Instance, name: str, how: str
+) -> None:
     term, expired = await a.acquire(name), clock.ahead + LONG
     if how == "jumps":
         clock.step(LONG + 1)

@@ -1,4 +1,4 @@
-"""A server that hasn't heard of the lock takes over."""
+"""What happens in a failover, where the new server may not have received the lock."""
 
 import shutil
 from collections.abc import Iterator
@@ -29,13 +29,15 @@ from support.wait import eventually
 
 @pytest.fixture
 def deployment(kind: str) -> Iterator[Deployment]:
-    """The test's own, since it is of no use afterwards."""
+    """Start separate servers for each test, because they can't be reused after a failover."""
     with deploy(kind, members=3) as deployment:
         yield deployment
 
 
 @on("redis", "semaphore", "replica", "sentinel", "cluster", "postgres")
-async def test_failover(deployment: Deployment, a: Instance, b: Instance, name: str, kind: str) -> None:
+async def test_failover_allows_an_overlap_until_the_next_renewal(
+    deployment: Deployment, a: Instance, b: Instance, name: str, kind: str
+) -> None:
     if not (replica := deployment.replica):
         with deploy(kind) as standby:
             term = await a.acquire(name)
@@ -59,7 +61,9 @@ async def test_failover(deployment: Deployment, a: Instance, b: Instance, name: 
 
 
 @on("min_replicas")
-async def test_confirmed(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_that_the_replica_confirmed_survives_a_failover(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     replica = deployment.replica
     assert replica
     term = await a.acquire(name)
@@ -72,7 +76,9 @@ async def test_confirmed(deployment: Deployment, a: Instance, b: Instance, name:
 
 
 @on("replica", "min_replicas")
-async def test_old_master(deployment: Deployment, a: Instance, b: Instance, name: str, kind: str) -> None:
+async def test_overlap_continues_while_the_old_master_accepts_writes(
+    deployment: Deployment, a: Instance, b: Instance, name: str, kind: str
+) -> None:
     term = await a.acquire(name)
     with deploy(kind) as promoted:
         b.network.reconnect(promoted.servers[0])
@@ -84,7 +90,7 @@ async def test_old_master(deployment: Deployment, a: Instance, b: Instance, name
 
 
 @on("advisory")
-async def test_failover_unheard(a: Instance, b: Instance, name: str) -> None:
+async def test_failover_overlaps_with_a_disconnected_advisory_holder(a: Instance, b: Instance, name: str) -> None:
     with Postgres() as standby:
         term = await a.acquire(name, ttl=10)
         ended = await start_work(term)
@@ -95,7 +101,9 @@ async def test_failover_unheard(a: Instance, b: Instance, name: str) -> None:
 
 
 @on("etcd", *ENSEMBLES)
-async def test_new_leader(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_survives_the_election_of_a_new_cluster_leader(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     assert isinstance(deployment.group, Etcd | Ensemble)
     term = await a.acquire(name)
     deployment.group.leader.kill()
@@ -103,8 +111,9 @@ async def test_new_leader(deployment: Deployment, a: Instance, b: Instance, name
 
 
 @on("kubernetes")
-async def test_backup(deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path) -> None:
-    """The revisions go back, and the tokens with them."""
+async def test_tokens_decrease_after_a_backup_is_restored(
+    deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path
+) -> None:
     assert isinstance(deployment.group, Kubernetes)
     api = deployment.group.server
     (member,) = api.etcd.members
@@ -123,14 +132,16 @@ async def test_backup(deployment: Deployment, a: Instance, b: Instance, name: st
 
 
 async def acquire_narrowly(a: Instance, name: str) -> Term:
-    """Get the lock on a bare majority, which includes the last server."""
+    """Acquire the lock on the smallest possible majority, which includes the last server."""
     for proxy in a.network.proxies[: len(a.network.proxies) // 2]:
         proxy.black_hole()
     return await a.acquire(name)
 
 
 @on(*QUORUMS)
-async def test_bare_majority(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_one_eviction_breaks_a_lock_on_the_smallest_majority(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await acquire_narrowly(a, name)
     await assert_kept(term, b)
     evict(deployment.masters[-1], name)
@@ -138,7 +149,9 @@ async def test_bare_majority(deployment: Deployment, a: Instance, b: Instance, n
 
 
 @on(*QUORUMS)
-async def test_old_data(deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path) -> None:
+async def test_server_that_restarts_with_old_data_allows_no_second_holder(
+    deployment: Deployment, a: Instance, b: Instance, name: str, tmp_path: Path
+) -> None:
     server = deployment.masters[-1]
     shutil.copytree(server.folder, tmp_path / "backup", ignore=shutil.ignore_patterns("socket"))
     term = await acquire_narrowly(a, name)
@@ -146,7 +159,7 @@ async def test_old_data(deployment: Deployment, a: Instance, b: Instance, name: 
     shutil.copytree(tmp_path / "backup", server.folder, dirs_exist_ok=True)
     server.start()
     assert server.call("EXISTS", "aioelect:quorum") and not server.call("KEYS", f"*{name}*")
-    server.call("ACL", "SETUSER", "default", "-info")  # now it can't tell that it has restarted
+    server.call("ACL", "SETUSER", "default", "-info")  # without INFO, the restart can't be detected
     assert await b.try_acquire(name) is None
     server.call("ACL", "SETUSER", "default", "+info")
     assert await b.try_acquire(name) is None

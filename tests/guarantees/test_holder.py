@@ -1,4 +1,4 @@
-"""The holder crashes, freezes, or is cut off."""
+"""What happens when the holder crashes, freezes, or loses its network connection."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ asyncio.run(main(Address(*json.loads(sys.argv[1])), sys.argv[2]))
 
 @pytest.fixture
 async def holder(deployment: Deployment, name: str, b: Instance) -> AsyncIterator[Child]:
-    """A process that has the lock, and blocks its event loop just before a write."""
+    """Start a process that holds the lock and blocks its event loop just before a write."""
     with Child(HOLDER, [json.dumps(deployment.address()), name]) as child:
         await child.expect(PATIENCE, event="holds")
         yield child
@@ -51,7 +51,7 @@ async def wake(holder: Child) -> None:
 
 
 @on(*ALL, "sqlite")
-async def test_crash(holder: Child, b: Instance, name: str, kind: str) -> None:
+async def test_another_instance_takes_over_after_a_crash(holder: Child, b: Instance, name: str, kind: str) -> None:
     holder.kill()
     term = await b.acquire(name, ttl=10)
     assert term.token > holder.lines[0]["token"]
@@ -60,7 +60,9 @@ async def test_crash(holder: Child, b: Instance, name: str, kind: str) -> None:
 
 @on(*EXPIRING, "sqlite")
 @pytest.mark.parametrize("how", ["paused", "blocked"])
-async def test_freeze(holder: Child, b: Instance, name: str, how: str) -> None:
+async def test_frozen_holder_loses_the_lock_and_its_late_write_is_fenced(
+    holder: Child, b: Instance, name: str, how: str
+) -> None:
     if how == "paused":
         holder.pause()
     term = await b.acquire(name)
@@ -71,7 +73,7 @@ async def test_freeze(holder: Child, b: Instance, name: str, how: str) -> None:
 
 @on("advisory")
 @pytest.mark.parametrize("how", ["paused", "blocked"])
-async def test_freeze_keeps_session(holder: Child, b: Instance, name: str, how: str) -> None:
+async def test_frozen_holder_keeps_an_advisory_lock(holder: Child, b: Instance, name: str, how: str) -> None:
     if how == "paused":
         holder.pause()
     await asyncio.sleep(2 * TTL)
@@ -81,7 +83,7 @@ async def test_freeze_keeps_session(holder: Child, b: Instance, name: str, how: 
 
 
 @on(*ALL, "sqlite")
-async def test_same_identity(a: Instance, b: Instance, name: str) -> None:
+async def test_instances_with_the_same_identity_exclude_each_other(a: Instance, b: Instance, name: str) -> None:
     first = await a.acquire(name)
     await assert_kept(first, b)
     await first.release()
@@ -91,14 +93,16 @@ async def test_same_identity(a: Instance, b: Instance, name: str) -> None:
 
 @on(*ALL)
 @pytest.mark.parametrize("lost", ["everything", "replies"])
-async def test_cut(a: Instance, b: Instance, name: str, kind: str, lost: str) -> None:
+async def test_disconnected_holder_stops_before_another_instance_starts(
+    a: Instance, b: Instance, name: str, kind: str, lost: str
+) -> None:
     first = await a.acquire(name, ttl=TTL)
     ended = await start_work(first)
     if lost == "everything":
         a.network.cut()
     else:
         a.network.drop_replies()
-    if kind == "advisory":  # the proxy answers the keepalives by which the server would notice
+    if kind == "advisory":  # the proxy acknowledges TCP keepalives, so the server doesn't notice the fault
         assert await b.try_acquire(name) is None or ended.is_set()
         await ended.wait()
         a.network.reconnect()
@@ -108,8 +112,8 @@ async def test_cut(a: Instance, b: Instance, name: str, kind: str, lost: str) ->
 
 
 @on(*ALL)
-async def test_lost_reply(a: Instance, b: Instance, name: str) -> None:
-    """No work begins without a reply, and the next try doesn't wait for its own lock to expire."""
+async def test_acquisition_recovers_from_a_lost_reply(a: Instance, b: Instance, name: str) -> None:
+    """No work starts without a reply, and the next attempt doesn't wait for its own lock to expire."""
     a.network.drop_replies()
     acquiring = asyncio.create_task(a.acquire(name))
     await eventually(a.network.has_dropped, PATIENCE)

@@ -34,7 +34,7 @@ def kinds_of(test: Any) -> set[str]:
 
 
 def cells() -> Iterator[tuple[str, str, str]]:
-    """Yield the store, the fault and the text of each cell. A table has its stores in the rows or in the columns."""
+    """Yield the store, the fault and the text of each cell. The stores may be a table's rows or its columns."""
     for table in (block for block in PAGE.split("\n\n") if block.startswith("|")):
         (corner, *columns), _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines())
         for row, *texts in rows:
@@ -59,7 +59,7 @@ def test_each_store_has_a_row_for_server_failures() -> None:
     assert [store for store, fault, _ in cells() if fault == "failover"] == list(STORES)
 
 
-def test_each_test_is_linked() -> None:
+def test_page_links_to_every_test() -> None:
     sources = "".join(path.read_text() for path in HERE.glob("test_*.py"))
     assert set(re.findall(r"async def (test_\w+)", sources)) == {name for _, _, name in TARGETS}
     assert {key for _, key in LINK.findall(PAGE)} == {key for key, _, _ in TARGETS}

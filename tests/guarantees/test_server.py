@@ -1,4 +1,4 @@
-"""The servers restart, or forget."""
+"""What happens when the servers restart or lose data."""
 
 from collections.abc import Callable
 
@@ -25,21 +25,23 @@ from support.wait import eventually
 
 
 @on(*EXPIRING)
-async def test_restart(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_survives_a_restart_with_data(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     term = await a.acquire(name)
     deployment.restart(keep_data=True)
     await assert_kept(term, b)
 
 
 @on(*REDIS, "etcd")
-async def test_restart_empty(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_restart_without_data_allows_an_overlap_until_the_next_renewal(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     deployment.restart(keep_data=False)
     await assert_overlap_until_renewal(term, b)
 
 
 @on(*ENSEMBLES)
-async def test_tokens_fall_after_data_loss(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_tokens_decrease_after_data_loss(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
     for _ in range(30):
         await (await a.acquire(deployment.new_name())).release()
     older = await a.acquire(name)
@@ -50,7 +52,9 @@ async def test_tokens_fall_after_data_loss(deployment: Deployment, a: Instance, 
 
 
 @on(*REDIS, "postgres", "etcd", "kubernetes", *ENSEMBLES, "sqlite")
-async def test_deletion(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_deletion_allows_an_overlap_until_the_next_renewal(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     deployment.delete_all()
     await assert_overlap_until_renewal(term, b)
@@ -58,7 +62,9 @@ async def test_deletion(deployment: Deployment, a: Instance, b: Instance, name: 
 
 @on(*QUORUMS)
 @pytest.mark.parametrize("how", ["restarted", "flushed"])
-async def test_empty_quorum(deployment: Deployment, a: Instance, b: Instance, name: str, how: str) -> None:
+async def test_quorum_that_lost_its_data_allows_no_second_holder(
+    deployment: Deployment, a: Instance, b: Instance, name: str, how: str
+) -> None:
     term = await a.acquire(name)
     if how == "restarted":
         deployment.restart(keep_data=False)
@@ -72,7 +78,9 @@ async def test_empty_quorum(deployment: Deployment, a: Instance, b: Instance, na
 
 @on("advisory")
 @pytest.mark.parametrize("how", ["restarted", "terminated"])
-async def test_session_ends(deployment: Deployment, a: Instance, b: Instance, name: str, how: str) -> None:
+async def test_work_is_cancelled_when_the_advisory_session_ends(
+    deployment: Deployment, a: Instance, b: Instance, name: str, how: str
+) -> None:
     term = await a.acquire(name)
     ended = await start_work(term)
     if how == "restarted":
@@ -84,7 +92,9 @@ async def test_session_ends(deployment: Deployment, a: Instance, b: Instance, na
 
 
 @on("advisory")
-async def test_session_ends_unheard(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_ending_the_session_of_a_disconnected_holder_allows_an_overlap(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name, ttl=10)
     ended = await start_work(term)
     a.network.cut()
@@ -94,13 +104,15 @@ async def test_session_ends_unheard(deployment: Deployment, a: Instance, b: Inst
 
 
 @on(*REDIS, *QUORUMS)
-async def test_eviction(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_eviction_allows_an_overlap_until_the_next_renewal(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     deployment.make_room(name)
     await assert_overlap_until_renewal(term, b)
 
 
-async def test_full_server_evicts(own_server: Server, connect: Callable[..., Redis]) -> None:
+async def test_redis_evicts_locks_when_its_memory_is_full(own_server: Server, connect: Callable[..., Redis]) -> None:
     older = await Lease(connect(own_server), "stock", ttl=LONG).acquire()
     own_server.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
     own_server.call("CONFIG", "SET", "maxmemory", int(own_server.info("memory")["used_memory"]) + 2**20)
@@ -113,14 +125,18 @@ async def test_full_server_evicts(own_server: Server, connect: Callable[..., Red
 
 
 @on("postgres", "advisory", "etcd", "kubernetes", *ENSEMBLES)
-async def test_no_eviction(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_survives_when_the_server_reclaims_space(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     deployment.make_room(name)
     await assert_kept(term, b)
 
 
 @on(*REDIS, *QUORUMS, "postgres", "advisory")
-async def test_scripts(deployment: Deployment, a: Instance, b: Instance, name: str) -> None:
+async def test_lock_survives_when_scripts_are_flushed_or_reinstalled(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
     term = await a.acquire(name)
     deployment.reset_scripts()
     await assert_kept(term, b)

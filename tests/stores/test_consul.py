@@ -1,4 +1,4 @@
-"""What is special about Consul. The contract suite and the folder `cas` have the rest."""
+"""Behaviour that is specific to Consul. The contract tests and the tests in `cas` cover the rest."""
 
 import asyncio
 import ssl
@@ -57,7 +57,7 @@ def test_misplaced_token_in_a_url_is_explained(url: str) -> None:
     ("status", "error"), [(200, StoreRejected), (404, StoreRejected), (302, StoreRejected), (503, StoreUnavailable)]
 )
 @pytest.mark.parametrize("text", ["<html>", '{"status": "ok"}'])
-async def test_reply_of_another_server_never_means_free(status: int, error: type[Exception], text: str) -> None:
+async def test_reply_from_another_kind_of_server_is_an_error(status: int, error: type[Exception], text: str) -> None:
     async def reply(_: web.BaseRequest) -> web.Response:
         return web.Response(status=status, text=text, headers={"Location": "/"})
 
@@ -85,7 +85,7 @@ async def test_write_access_to_the_prefix_is_enough(protected: Consul, name: str
 
 @pytest.mark.full
 @pytest.mark.parametrize("token", ["missing", "unknown", "for another prefix"])
-async def test_missing_permission_is_an_error_instead_of_a_free_name(protected: Consul, token: str) -> None:
+async def test_missing_permission_is_not_mistaken_for_a_free_lock(protected: Consul, token: str) -> None:
     tokens = {"missing": None, "unknown": "hunter2", "for another prefix": protected.new_token("other", "write")}
     async with aclosing(ConsulStore(protected.urls, token=tokens[token])) as store:
         for request in (

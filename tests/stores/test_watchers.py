@@ -12,7 +12,7 @@ from aioelect.testing import virtual_time
 
 
 async def count_streams_and_hints(stream: Callable[[], Awaitable[None]], seconds: float) -> tuple[int, int]:
-    """Watch for a while. Each stream is established, and then ends when `stream()` does."""
+    """Watch a key for `seconds`. Each stream opens successfully, and ends when `stream()` returns or raises."""
     streams, hints = 0, list[float]()
 
     async def listen() -> None:

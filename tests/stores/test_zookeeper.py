@@ -1,4 +1,4 @@
-"""What is special about ZooKeeper. The contract suite and the folder `cas` have the rest."""
+"""Behaviour that is specific to ZooKeeper. The contract tests and the tests in `cas` cover the rest."""
 
 import asyncio
 import logging
@@ -60,7 +60,7 @@ def test_threads_end_with_each_event_loop(zookeeper: ZooKeeper, name: str) -> No
 
 
 @pytest.mark.parametrize("connected", [False, True])
-async def test_closing_does_not_wait_for_a_silent_server(zookeeper: ZooKeeper, connected: bool) -> None:
+async def test_closing_does_not_wait_for_an_unresponsive_server(zookeeper: ZooKeeper, connected: bool) -> None:
     before = set(threading.enumerate())
     async with Proxy(zookeeper, raw=True) as proxy, asyncio.timeout(9):
         async with aclosing(ZooKeeperStore(f"127.0.0.1:{proxy.port}")) as store:
@@ -92,7 +92,7 @@ async def test_lock_survives_the_deletion_of_its_marker(zookeeper: ZooKeeper, na
 
 
 @pytest.mark.parametrize("login", ["", "me:wrong@"])
-async def test_other_users_get_an_error_instead_of_a_free_name(zookeeper: ZooKeeper, name: str, login: str) -> None:
+async def test_missing_permission_is_not_mistaken_for_a_free_lock(zookeeper: ZooKeeper, name: str, login: str) -> None:
     owner = from_url(f"zookeeper://me:a%3Ab@{zookeeper.hosts[0]}", prefix=name)
     other = from_url(f"zookeeper://{login}{zookeeper.hosts[0]}", prefix=name)
     assert isinstance(owner, ZooKeeperStore) and isinstance(other, ZooKeeperStore)
@@ -126,7 +126,9 @@ async def test_password_is_never_logged(zookeeper: ZooKeeper, name: str, caplog:
     assert "hunter2" not in caplog.text
 
 
-async def test_url_with_tls_trusts_the_system(zookeeper: ZooKeeper, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_url_with_tls_trusts_the_certificate_authorities_of_the_system(
+    zookeeper: ZooKeeper, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(zookeeper.ca_file))
     store = from_url(f"zookeepers://127.0.0.1:{zookeeper.members[0].tls_port}", prefix=name)
     async with aclosing(store), FencedLock(store, "a") as term:

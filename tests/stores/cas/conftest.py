@@ -21,7 +21,7 @@ async def proxy(kind: str, request: pytest.FixtureRequest) -> AsyncIterator[Prox
 async def new_store(
     kind: str, proxy: Proxy, name: str, request: pytest.FixtureRequest
 ) -> AsyncIterator[Callable[[], RecordStore]]:
-    """Make stores, each like a process of its own."""
+    """Return a factory of stores that act as separate processes."""
     server = request.getfixturevalue(kind)
     async with AsyncExitStack() as stack:
 
@@ -48,5 +48,5 @@ def store(new_store: Callable[[], RecordStore]) -> RecordStore:
 
 @pytest.fixture
 def claim() -> Claim:
-    """For direct requests to a store. Nothing renews it."""
+    """Return a claim for direct requests to a store. It is not renewed automatically."""
     return Claim("a", secrets.token_hex(16), 100, "pod-1", secrets.token_hex(8))

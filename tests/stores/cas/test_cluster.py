@@ -32,7 +32,7 @@ def ensemble(shared_ensemble: Ensemble) -> Ensemble:
 
 @pytest.fixture
 async def new_store(ensemble: Ensemble, name: str) -> AsyncIterator[NewStore]:
-    """Make a store that knows the given members, in that order, or else all."""
+    """Return a factory of stores that connect to the given members in order, or by default to all members."""
     async with AsyncExitStack() as stack:
 
         def new(*members: Member) -> Store:
@@ -74,7 +74,7 @@ async def test_lock_is_kept_when_its_server_freezes(ensemble: Ensemble, new_stor
         assert term.is_valid
 
 
-async def test_new_store_gets_past_a_frozen_server(ensemble: Ensemble, new_store: NewStore) -> None:
+async def test_new_store_skips_a_frozen_server(ensemble: Ensemble, new_store: NewStore) -> None:
     frozen, healthy = followers(ensemble)
     frozen.pause()
     async with FencedLock(new_store(frozen, healthy), "a", wait=8):

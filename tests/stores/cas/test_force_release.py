@@ -1,4 +1,4 @@
-"""Taking a lock away from its holder."""
+"""Forced release of a lock that another instance holds."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The lease on ZooKeeper and Consul. The Kubernetes tests cover the same ground for Lease objects."""
+"""The lease on ZooKeeper and Consul. The Kubernetes tests cover the same behaviour for Lease objects."""
 
 import asyncio
 import time
@@ -29,7 +29,7 @@ async def names(store: RecordStore) -> list[str]:
     return list(await store.names(timeout=20))
 
 
-async def test_unusual_names_are_kept_apart(store: RecordStore, claim: Claim) -> None:
+async def test_unusual_names_do_not_collide(store: RecordStore, claim: Claim) -> None:
     unusual = [".", "..", "%2E", "a/b", "a//b", "a%2Fb", "/", "a?b#c", "a b", "a+b", "🔒", "é" * 100]
     for name in unusual:
         assert isinstance(await store.acquire(claim._replace(name=name), queue=False, timeout=10), Granted)
@@ -79,7 +79,7 @@ async def test_owner_value_is_never_sent(store: RecordStore, proxy: Proxy, claim
     assert not any(claim.owner.encode() in chunk.args[0] for chunk in proxy.commands)
 
 
-async def test_delayed_renewal_spares_the_holder_of_a_recreated_key(
+async def test_delayed_renewal_does_not_affect_the_holder_of_a_recreated_key(
     new_store: NewStore, proxy: Proxy, ensemble: Ensemble, name: str, claim: Claim
 ) -> None:
     """In ZooKeeper, the new node has the same version number as the old one."""
@@ -114,12 +114,12 @@ async def test_undone_acquisition_cannot_arrive_late(store: RecordStore, proxy: 
     assert await store.holder("a", timeout=10) is None
 
 
-async def test_single_attempt_gets_an_abandoned_lock(new_store: NewStore, claim: Claim) -> None:
+async def test_single_attempt_acquires_an_abandoned_lock(new_store: NewStore, claim: Claim) -> None:
     await new_store().acquire(claim._replace(ttl=1), queue=False, timeout=10)
     await asyncio.sleep(1.1)
     began = time.monotonic()
     async with FencedLock(new_store(), "a", wait=0):
-        assert time.monotonic() - began >= 1  # it has not trusted the wall clock
+        assert time.monotonic() - began >= 1  # the acquisition waited instead of trusting the wall clock
 
 
 async def test_single_attempt_does_not_wait_for_a_live_holder(new_store: NewStore, claim: Claim) -> None:
@@ -128,7 +128,7 @@ async def test_single_attempt_does_not_wait_for_a_live_holder(new_store: NewStor
         await FencedLock(new_store(), "a", wait=0).acquire()
 
 
-async def test_renewals_restart_the_count_without_waking_waiters(new_store: NewStore, claim: Claim) -> None:
+async def test_renewals_restart_the_countdown_without_waking_waiters(new_store: NewStore, claim: Claim) -> None:
     ours, theirs, claim, hints = new_store(), new_store(), claim._replace(ttl=1), list[float]()
     later: list[float] = []
     await ours.acquire(claim, queue=False, timeout=10)
@@ -141,6 +141,6 @@ async def test_renewals_restart_the_count_without_waking_waiters(new_store: NewS
         await eventually(lambda: later, timeout=20)
         await asyncio.sleep(1.1)
         assert not hints
-        assert await theirs.holder("a", timeout=10) is None  # the watch saw the renewal, so the count began then
+        assert await theirs.holder("a", timeout=10) is None  # the countdown began when the watch saw the renewal
     assert await ours.renew(claim, timeout=10)
     assert isinstance(await theirs.acquire(claim._replace(owner="0" * 32), queue=False, timeout=10), Held)

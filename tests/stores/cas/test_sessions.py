@@ -95,8 +95,8 @@ async def test_timed_out_connections_are_closed(store: RecordStore, proxy: Proxy
     await eventually(lambda: len(proxy.connections) <= 1)
 
 
-async def test_leader_stays_while_each_write_is_slow(store: RecordStore, proxy: Proxy) -> None:
-    """The ratio is that of 3.5 s to the default ttl."""
+async def test_leader_keeps_its_lock_while_each_write_is_slow(store: RecordStore, proxy: Proxy) -> None:
+    """A delay of 1.4 s with a ttl of 6 s is equivalent to 3.5 s with the default ttl."""
     await store.write_record("warm-up", "", expected=None, timeout=10)
     writes = proxy.request(is_write, times=None).delay(1.4)
     async with Elector(store, "a", ttl=6) as elector:

@@ -20,7 +20,7 @@ async def proxy(kubernetes: Kubernetes) -> AsyncIterator[Proxy]:
 
 @pytest.fixture
 async def new_store(kubernetes: Kubernetes) -> AsyncIterator[Callable[..., KubernetesStore]]:
-    """Make stores, each like a process of its own, with the arguments of `Kubernetes.client`."""
+    """Return a factory of stores that act as separate processes. It takes the arguments of `Kubernetes.client`."""
     async with AsyncExitStack() as stack:
 
         def new(**options: Any) -> KubernetesStore:
@@ -38,5 +38,5 @@ def store(new_store: Callable[..., KubernetesStore]) -> KubernetesStore:
 
 @pytest.fixture
 def claim(name: str) -> Claim:
-    """For requests by hand. Nothing renews it."""
+    """Return a claim for direct requests to a store. It is not renewed automatically."""
     return Claim(name, secrets.token_hex(16), 100, "pod-1", secrets.token_hex(8))

@@ -18,7 +18,9 @@ async def scheduler_leads(kubernetes: Kubernetes, name: str) -> None:
     await eventually(lambda: not (kubernetes.spec(name).get("holderIdentity") or "pod-1").startswith("pod-1"), 30)
 
 
-async def test_release_in_both_directions(kubernetes: Kubernetes, store: KubernetesStore, name: str) -> None:
+async def test_lease_is_handed_over_to_client_go_and_back(
+    kubernetes: Kubernetes, store: KubernetesStore, name: str
+) -> None:
     lock = FencedLock(store, name, ttl=300, identity="pod-1")
     first = await lock.acquire()
     with kubernetes.scheduler(name, lease_duration="300s", retry_period="100ms") as scheduler:
@@ -35,12 +37,15 @@ async def test_release_in_both_directions(kubernetes: Kubernetes, store: Kuberne
     assert await second.release()
 
 
-async def test_we_crash(kubernetes: Kubernetes, store: KubernetesStore, claim: Claim) -> None:
+async def test_client_go_takes_over_only_after_our_ttl(
+    kubernetes: Kubernetes, store: KubernetesStore, claim: Claim
+) -> None:
     claim = claim._replace(ttl=5, metadata="{}")
     await store.acquire(claim._replace(ttl=100), queue=False, timeout=10)
     with kubernetes.scheduler(claim.name, retry_period="100ms"):
         await store.acquire(claim, queue=False, timeout=10)
-        # Renew for longer than the duration. Stop late in a second: client-go notices only the first renewal in it.
+        # Renew for longer than the duration. Stop near the end of a second, because client-go notices only the first
+        # renewal in each second.
         began = sent_at = time.monotonic()
         while sent_at < began + 7 or time.time() % 1 < 0.8:
             await asyncio.sleep(0.1)
@@ -56,7 +61,9 @@ async def test_we_crash(kubernetes: Kubernetes, store: KubernetesStore, claim: C
         assert holder.token is None and holder.metadata is None
 
 
-async def test_scheduler_crashes(kubernetes: Kubernetes, store: KubernetesStore, name: str) -> None:
+async def test_takeover_from_client_go_waits_for_its_lease_duration(
+    kubernetes: Kubernetes, store: KubernetesStore, name: str
+) -> None:
     with kubernetes.scheduler(name, lease_duration="6s", renew_deadline="5s", retry_period="200ms"):
         await scheduler_leads(kubernetes, name)
         waiter = asyncio.create_task(FencedLock(store, name, ttl=100).acquire())

@@ -21,7 +21,7 @@ NewStore = Callable[..., KubernetesStore]
 
 
 class Network(httpx2.AsyncHTTPTransport):
-    """Makes the next write fail for its sender, and lets the test deliver it later. It can also outdate a watch."""
+    """A transport that can fail a write and deliver it later, or start a watch from an expired version."""
 
     def __init__(self, kubernetes: Kubernetes) -> None:
         super().__init__(verify=kubernetes.server.tls)
@@ -56,7 +56,7 @@ def store(new_store: NewStore, network: Network) -> KubernetesStore:
 
 @pytest.fixture(params=["create", "update"])
 async def unanswered(request: pytest.FixtureRequest, store: KubernetesStore, network: Network, claim: Claim) -> Claim:
-    """A claim whose acquisition has failed, while its write is still under way."""
+    """A claim whose acquisition has failed, while its write is still in flight."""
     if request.param == "update":
         earlier = claim._replace(owner="0" * 32)
         await store.acquire(earlier, queue=False, timeout=10)
@@ -67,27 +67,35 @@ async def unanswered(request: pytest.FixtureRequest, store: KubernetesStore, net
     return claim
 
 
-async def test_lost_reply_is_no_refusal(store: KubernetesStore, network: Network, unanswered: Claim) -> None:
+async def test_retry_after_a_lost_reply_is_granted_the_same_token(
+    store: KubernetesStore, network: Network, unanswered: Claim
+) -> None:
     assert await network.deliver()
     holder = await store.holder(unanswered.name, timeout=10)
     assert holder and await store.acquire(unanswered, queue=False, timeout=10) == Granted(holder.token)
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_undo(store: KubernetesStore, network: Network, unanswered: Claim, late: bool) -> None:
+async def test_release_undoes_an_acquisition_that_got_no_reply(
+    store: KubernetesStore, network: Network, unanswered: Claim, late: bool
+) -> None:
     assert late or await network.deliver()
     await store.release(unanswered, timeout=10)
     assert not await network.deliver()
     assert await store.holder(unanswered.name, timeout=10) is None
 
 
-async def test_undo_spares_another_holder(store: KubernetesStore, new_store: NewStore, unanswered: Claim) -> None:
+async def test_undoing_an_acquisition_does_not_affect_another_holder(
+    store: KubernetesStore, new_store: NewStore, unanswered: Claim
+) -> None:
     async with FencedLock(new_store(), unanswered.name, ttl=100) as term:
         assert not await store.release(unanswered, timeout=10)
         await term.renew()
 
 
-async def test_after_an_unanswered_renewal(store: KubernetesStore, network: Network, claim: Claim) -> None:
+async def test_renewal_and_release_succeed_after_a_lost_reply(
+    store: KubernetesStore, network: Network, claim: Claim
+) -> None:
     await store.acquire(claim, queue=False, timeout=10)
     for request in store.renew, store.release:
         network.hold_next_write = True
@@ -98,7 +106,9 @@ async def test_after_an_unanswered_renewal(store: KubernetesStore, network: Netw
     assert await store.holder(claim.name, timeout=10) is None
 
 
-async def test_late_release(store: KubernetesStore, new_store: NewStore, network: Network, claim: Claim) -> None:
+async def test_delayed_release_does_not_affect_the_next_holder(
+    store: KubernetesStore, new_store: NewStore, network: Network, claim: Claim
+) -> None:
     await store.acquire(claim, queue=False, timeout=10)
     network.hold_next_write = True
     with pytest.raises(StoreUnavailable):
@@ -108,7 +118,7 @@ async def test_late_release(store: KubernetesStore, new_store: NewStore, network
         assert not await network.deliver()
 
 
-async def test_dead_connections_cost_one_try(new_store: NewStore, proxy: Proxy, claim: Claim) -> None:
+async def test_dead_connections_fail_at_most_one_attempt(new_store: NewStore, proxy: Proxy, claim: Claim) -> None:
     store = new_store(via=proxy)
     await store.acquire(claim, queue=False, timeout=20)
     while len(proxy.connections) < 4:
@@ -127,7 +137,9 @@ async def test_dead_connections_cost_one_try(new_store: NewStore, proxy: Proxy, 
 
 
 @pytest.mark.parametrize("expired", [False, True])
-async def test_slow_exec_plugin(kubernetes: Kubernetes, tmp_path: Path, expired: bool) -> None:
+async def test_exec_plugin_may_take_longer_than_a_request_timeout(
+    kubernetes: Kubernetes, tmp_path: Path, expired: bool
+) -> None:
     reply, later = tmp_path / "reply", tmp_path / "later"
     reply.write_text(json.dumps({"status": {"token": "expired" if expired else kubernetes.token}}))
     later.write_text(json.dumps({"status": {"token": kubernetes.token}}))
@@ -145,7 +157,7 @@ async def test_slow_exec_plugin(kubernetes: Kubernetes, tmp_path: Path, expired:
         await eventually(answers, timeout=40)
 
 
-async def test_frozen_server(kubernetes: Kubernetes, new_store: NewStore) -> None:
+async def test_work_is_cancelled_when_the_server_freezes(kubernetes: Kubernetes, new_store: NewStore) -> None:
     store = new_store()  # without `Network`, whose connections would be shared by all clients of the store
     with pytest.raises(LeaseLost) as caught:
         async with FencedLock(store, "a", ttl=3) as old:
@@ -160,8 +172,8 @@ async def test_frozen_server(kubernetes: Kubernetes, new_store: NewStore) -> Non
         assert new.token > old.token
 
 
-async def test_cancelled_while_connecting(kubernetes: Kubernetes, store: KubernetesStore) -> None:
-    """Timeouts rest on this, too."""
+async def test_request_can_be_cancelled_while_it_connects(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+    """Timeouts also depend on this, because they cancel the request."""
     kubernetes.server.pause()
     for turns in range(30):
         request = asyncio.create_task(store.holder("a", timeout=100))
@@ -173,7 +185,7 @@ async def test_cancelled_while_connecting(kubernetes: Kubernetes, store: Kuberne
 
 
 @pytest.mark.timeout(240)
-async def test_restart_and_outdated_watch(own_kubernetes: Kubernetes, claim: Claim) -> None:
+async def test_watch_recovers_from_a_restart_and_an_expired_version(own_kubernetes: Kubernetes, claim: Claim) -> None:
     network, hints = Network(own_kubernetes), list[float]()
     async with aclosing(KubernetesStore(lambda: own_kubernetes.client(transport=network))) as store:
         await store.acquire(claim, queue=False, timeout=10)
@@ -183,7 +195,7 @@ async def test_restart_and_outdated_watch(own_kubernetes: Kubernetes, claim: Cla
             with pytest.raises(StoreUnavailable):
                 await store.renew(claim, timeout=10)
             own_kubernetes.server.start()
-            network.outdate_next_watch, network.watches = True, 0  # the server answers "410 Gone"
+            network.outdate_next_watch, network.watches = True, 0  # the server responds with "410 Gone"
             await eventually(lambda: network.watches >= 2, timeout=20)
             assert await store.renew(claim, timeout=10)
             hints.clear()
@@ -191,7 +203,9 @@ async def test_restart_and_outdated_watch(own_kubernetes: Kubernetes, claim: Cla
             await eventually(lambda: hints, timeout=20)
 
 
-async def test_throttling(kubernetes: Kubernetes, store: KubernetesStore, caplog: pytest.LogCaptureFixture) -> None:
+async def test_throttled_acquisition_is_retried(
+    kubernetes: Kubernetes, store: KubernetesStore, caplog: pytest.LogCaptureFixture
+) -> None:
     name, everything = kubernetes.namespace, ["*"]
     rule = {
         "subjects": [{"kind": "ServiceAccount", "serviceAccount": {"name": "app", "namespace": name}}],
@@ -206,7 +220,7 @@ async def test_throttling(kubernetes: Kubernetes, store: KubernetesStore, caplog
         kubernetes.kubectl("create", "--validate=false", "--filename=-", stdin=json.dumps(body))
 
     with ExitStack() as connections:
-        # The server always allows one request at a time, so send one whose body never comes.
+        # The server always allows one request at a time, so occupy that slot with a request that lacks its body.
         server, path = kubernetes.server, f"/apis/coordination.k8s.io/v1/namespaces/{name}/leases"
         headers = {"Authorization": f"Bearer {kubernetes.token}", "Content-Length": "1"}
         while server.get(path, kubernetes.token).status_code != 429:

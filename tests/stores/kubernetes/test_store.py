@@ -1,4 +1,4 @@
-"""What is special about Leases. The contract suite has the rest."""
+"""Behaviour that is specific to Kubernetes Leases. The contract tests cover the rest."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ def methods(proxy: Proxy) -> list[bytes]:
     return [chunk.args[0].split()[0] for chunk in proxy.commands if b" HTTP/1.1" in chunk.args[0]]
 
 
-def test_bad_arguments() -> None:
+def test_invalid_arguments_are_explained() -> None:
     with pytest.raises(ConfigurationError, match=r"ttl=0\.5.*at least 1 s"):
         Lease(KubernetesStore(), "a", ttl=0.5)
     with pytest.raises(ConfigurationError, match="namespace="):
@@ -42,7 +42,7 @@ def test_bad_arguments() -> None:
         KubernetesStore("https://cluster")  # type: ignore[arg-type]
 
 
-async def test_broken_kubeconfig(tmp_path: Path) -> None:
+async def test_invalid_kubeconfig_is_reported_without_its_token(tmp_path: Path) -> None:
     path = tmp_path / "config"
     lock = FencedLock(KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(path))), "a")
     with pytest.raises(StoreRejected, match=r"not found.*KUBECONFIG"):
@@ -53,7 +53,7 @@ async def test_broken_kubeconfig(tmp_path: Path) -> None:
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))
 
 
-def test_kubeconfig_in_successive_loops(kubernetes: Kubernetes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_works_in_successive_event_loops(kubernetes: Kubernetes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     lock = FencedLock(KubernetesStore(), "a")
 
@@ -64,7 +64,7 @@ def test_kubeconfig_in_successive_loops(kubernetes: Kubernetes, monkeypatch: pyt
     assert asyncio.run(token()) < asyncio.run(token())
 
 
-async def test_own_client_stays_open(kubernetes: Kubernetes) -> None:
+async def test_client_of_the_application_is_not_closed(kubernetes: Kubernetes) -> None:
     async with aclosing(kubernetes.client()) as client:
         store = KubernetesStore(client)
         for _ in range(2):
@@ -72,7 +72,9 @@ async def test_own_client_stays_open(kubernetes: Kubernetes) -> None:
                 await term.renew()
 
 
-async def test_pod_with_rotated_token(kubernetes: Kubernetes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rotated_service_account_token_is_picked_up(
+    kubernetes: Kubernetes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", str(kubernetes.server.port))
     (tmp_path / "ca.crt").symlink_to(kubernetes.server.folder / "ca.crt")
@@ -89,14 +91,14 @@ async def test_pod_with_rotated_token(kubernetes: Kubernetes, tmp_path: Path, mo
         await term.renew()
 
 
-async def test_unknown_namespace(kubernetes: Kubernetes) -> None:
+async def test_unknown_namespace_is_reported(kubernetes: Kubernetes) -> None:
     config = KubeConfig.from_file(kubernetes.server.admin_kubeconfig)
     async with aclosing(KubernetesStore(lambda: AsyncClient(config), namespace="typo")) as store:
         with pytest.raises(StoreRejected, match='namespaces "typo" not found'):
             await FencedLock(store, "a").acquire()
 
 
-async def test_untrusted_certificate(kubernetes: Kubernetes) -> None:
+async def test_untrusted_certificate_is_rejected(kubernetes: Kubernetes) -> None:
     config = KubeConfig.from_file(kubernetes.kubeconfig)
     config.clusters["test"].certificate_auth = None
     async with aclosing(KubernetesStore(lambda: AsyncClient(config))) as store:
@@ -105,7 +107,7 @@ async def test_untrusted_certificate(kubernetes: Kubernetes) -> None:
 
 
 @pytest.mark.parametrize("verb", ["get", "create", "update", "list"])
-async def test_missing_verb(kubernetes: Kubernetes, store: KubernetesStore, verb: str) -> None:
+async def test_error_names_the_missing_verb(kubernetes: Kubernetes, store: KubernetesStore, verb: str) -> None:
     kubernetes.allow(verb, allowed=False)
     with pytest.raises(StoreRejected, match=f"the verb '{verb}'"):
         async with FencedLock(store, "a", ttl=100) as term:
@@ -129,7 +131,7 @@ async def test_since_is_the_acquire_time_of_a_foreign_lease(kubernetes: Kubernet
     assert holder and holder.since == datetime(2001, 1, 1, tzinfo=UTC)
 
 
-async def test_polls_without_watch(
+async def test_store_polls_if_it_may_not_watch(
     kubernetes: Kubernetes, new_store: NewStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     kubernetes.allow("watch", allowed=False)
@@ -161,7 +163,9 @@ async def test_names_never_collide(kubernetes: Kubernetes, store: KubernetesStor
     assert set(await store.names(timeout=10)) == {*names, *mapped}
 
 
-async def test_deleted_lease(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+async def test_deleting_a_lease_ends_the_term_and_tokens_keep_increasing(
+    kubernetes: Kubernetes, store: KubernetesStore
+) -> None:
     with pytest.raises(LeaseLost):
         async with FencedLock(store, "a", ttl=100) as old:
             kubernetes.kubectl("delete", "lease", "a")
@@ -171,7 +175,7 @@ async def test_deleted_lease(kubernetes: Kubernetes, store: KubernetesStore) -> 
         assert new.token > old.token
 
 
-async def test_edited_lease(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+async def test_annotations_of_other_programs_are_preserved(kubernetes: Kubernetes, store: KubernetesStore) -> None:
     async with FencedLock(store, "a", ttl=100) as term:
         kubernetes.kubectl("annotate", "lease", "a", "team=shop")
         await term.renew()
@@ -179,7 +183,7 @@ async def test_edited_lease(kubernetes: Kubernetes, store: KubernetesStore) -> N
     assert "team: shop" in kubernetes.kubectl("get", "lease", "a", "--output=yaml")
 
 
-async def test_one_request_to_renew_or_release(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
+async def test_renewal_and_release_take_one_request_each(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
     store = new_store(via=proxy)
     await store.acquire(claim, queue=False, timeout=10)
     assert await store.renew(claim, timeout=10) and await store.renew(claim, timeout=10)
@@ -187,7 +191,7 @@ async def test_one_request_to_renew_or_release(proxy: Proxy, new_store: NewStore
     assert methods(proxy) == [b"GET", b"POST", b"PUT", b"PUT", b"PUT"]
 
 
-async def test_acquire_stays_behind_release(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
+async def test_acquisition_does_not_overtake_a_release(proxy: Proxy, new_store: NewStore, claim: Claim) -> None:
     store = new_store(via=proxy)
     await store.acquire(claim, queue=False, timeout=10)
     proxy.request().delay(0.3)
@@ -198,7 +202,7 @@ async def test_acquire_stays_behind_release(proxy: Proxy, new_store: NewStore, c
     assert isinstance(answer, Granted)
 
 
-async def test_others_go_first_after_a_release(store: KubernetesStore) -> None:
+async def test_process_waits_before_it_acquires_a_released_lock_again(store: KubernetesStore) -> None:
     lock = FencedLock(store, "a", ttl=100)
     async with lock:
         left_at = time.monotonic()
@@ -206,7 +210,7 @@ async def test_others_go_first_after_a_release(store: KubernetesStore) -> None:
         assert time.monotonic() - left_at >= 0.1
 
 
-async def test_renewals_wake_nobody(store: KubernetesStore, claim: Claim) -> None:
+async def test_renewals_do_not_notify_watchers(store: KubernetesStore, claim: Claim) -> None:
     hints: list[float] = []
     later: list[float] = []
     await store.acquire(claim, queue=False, timeout=10)
@@ -219,7 +223,9 @@ async def test_renewals_wake_nobody(store: KubernetesStore, claim: Claim) -> Non
 
 
 @pytest.mark.parametrize("year", [2001, 2999])
-async def test_waits_for_the_holders_duration(kubernetes: Kubernetes, store: KubernetesStore, year: int) -> None:
+async def test_takeover_waits_for_the_duration_of_the_lease(
+    kubernetes: Kubernetes, store: KubernetesStore, year: int
+) -> None:
     create_lease(kubernetes, "a", duration=4, year=year)
     began = time.monotonic()
     term = await FencedLock(store, "a", ttl=2, wait=30).acquire()
@@ -227,8 +233,10 @@ async def test_waits_for_the_holders_duration(kubernetes: Kubernetes, store: Kub
     await term.release()
 
 
-async def test_renewal_restarts_the_count(new_store: NewStore, claim: Claim, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even if the holder's wall clock stands still."""
+async def test_renewal_restarts_the_countdown(
+    new_store: NewStore, claim: Claim, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A renewal must be recognized even if the holder's wall clock stands still."""
     monkeypatch.setattr(time, "time", lambda: 1e9)
     ours, theirs, claim = new_store(), new_store(), claim._replace(ttl=1)
     await ours.acquire(claim, queue=False, timeout=10)
@@ -238,13 +246,13 @@ async def test_renewal_restarts_the_count(new_store: NewStore, claim: Claim, mon
     assert isinstance(await theirs.acquire(claim._replace(owner="0" * 32), queue=False, timeout=10), Held)
 
 
-async def test_one_try_refuses_a_live_holder(kubernetes: Kubernetes, store: KubernetesStore) -> None:
+async def test_single_attempt_does_not_wait_for_a_live_holder(kubernetes: Kubernetes, store: KubernetesStore) -> None:
     create_lease(kubernetes, "a", duration=1000, year=2001)
     with pytest.raises(NotAcquired, match="held by other"):
         await FencedLock(store, "a", ttl=100, wait=0).acquire()
 
 
-async def test_one_try_gets_an_abandoned_lease(new_store: NewStore, claim: Claim) -> None:
+async def test_single_attempt_acquires_an_abandoned_lease(new_store: NewStore, claim: Claim) -> None:
     for name in "lock", "semaphore#0":
         await new_store().acquire(claim._replace(name=name, ttl=1), queue=False, timeout=10)
     await asyncio.sleep(2.1)
@@ -254,10 +262,10 @@ async def test_one_try_gets_an_abandoned_lease(new_store: NewStore, claim: Claim
     ):
         began = time.monotonic()
         async with lock:
-            assert time.monotonic() - began >= 2  # it hasn't trusted the wall clock
+            assert time.monotonic() - began >= 2  # the acquisition waited instead of trusting the wall clock
 
 
-async def test_scheduler(new_store: NewStore) -> None:
+async def test_two_schedulers_run_each_due_time_once(new_store: NewStore) -> None:
     runs: list[object] = []
 
     async def tick(run: Run) -> None:

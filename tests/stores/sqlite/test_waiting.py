@@ -1,4 +1,4 @@
-"""The queue of waiters, and bursts. Each store object stands for one process."""
+"""The queue of waiters, and bursts. Each store object acts as a separate process."""
 
 import asyncio
 import secrets
@@ -20,11 +20,11 @@ LONG = 600  # a ttl that no test waits for
 
 
 class CountingStore(SqliteStore):
-    """Counts the acquisitions that it is asked for, on locks and on semaphores."""
+    """Counts the replies to acquisition requests by type, for both locks and semaphores."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.answers: Counter[type] = Counter()
+        self.replies: Counter[type] = Counter()
         self._count(self)
 
     def any_permit(self, permits: int) -> Locking:
@@ -36,9 +36,9 @@ class CountingStore(SqliteStore):
         acquire = locking.acquire
 
         async def counted(claim: Claim, **options: Any) -> object:
-            answer = await acquire(claim, **options)
-            self.answers[type(answer)] += 1
-            return answer
+            reply = await acquire(claim, **options)
+            self.replies[type(reply)] += 1
+            return reply
 
         locking.acquire = counted
 
@@ -89,10 +89,10 @@ async def test_waiter_sends_no_requests_until_the_lock_is_released(store: Sqlite
     waiting = CountingStore(path)
     async with FencedLock(store, "stock", ttl=LONG) as term:
         acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG).acquire())
-        await eventually(waiting.answers.total, TIMEOUT)
+        await eventually(waiting.replies.total, TIMEOUT)
         await term.renew()
     await (await acquiring).release()
-    assert waiting.answers == {Held: 1, Granted: 1}
+    assert waiting.replies == {Held: 1, Granted: 1}
 
 
 async def test_waiter_for_a_semaphore_is_listed_for_each_of_its_permits(store: SqliteStore) -> None:
@@ -107,23 +107,23 @@ async def test_released_lock_is_reserved_for_the_first_waiter(store: SqliteStore
     for claim in holder, first, second:
         await store.acquire(claim, queue=True, timeout=TIMEOUT)
     await store.release(holder, timeout=TIMEOUT)
-    with closing(sqlite3.connect(store.path)) as connection, connection:  # however slow this machine is
+    with closing(sqlite3.connect(store.path)) as connection, connection:  # outlasts a slow disk
         connection.execute("UPDATE waiters SET expires = expires + 30 WHERE reserved")
     assert isinstance(await store.acquire(new_claim(), queue=False, timeout=TIMEOUT), Held)
     assert isinstance(await store.acquire(second, queue=True, timeout=TIMEOUT), Held)
     assert isinstance(await store.acquire(first, queue=True, timeout=TIMEOUT), Granted)
 
 
-async def test_waiter_that_has_just_died_is_passed_over(store: SqliteStore, path: Path) -> None:
+async def test_crashed_waiter_is_skipped(store: SqliteStore, path: Path) -> None:
     waiting = CountingStore(path)
     async with FencedLock(store, "stock", ttl=LONG):
         await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
         acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG, wait=TIMEOUT).acquire())
-        await eventually(waiting.answers.total, TIMEOUT)
+        await eventually(waiting.replies.total, TIMEOUT)
     await (await asyncio.wait_for(acquiring, TIMEOUT / 2)).release()
 
 
-async def test_dead_waiters_expire(store: SqliteStore) -> None:
+async def test_queue_entries_of_crashed_waiters_expire(store: SqliteStore) -> None:
     async with FencedLock(store, "stock"):
         await asyncio.gather(*(store.acquire(new_claim(0.1), queue=True, timeout=TIMEOUT) for _ in range(10)))
         await asyncio.sleep(1.2)
@@ -136,7 +136,7 @@ async def test_waiter_is_woken_when_min_hold_ends(store: SqliteStore, path: Path
     waiting = CountingStore(path)
     async with FencedLock(store, "stock", ttl=LONG, min_hold=0.5):
         acquiring = asyncio.create_task(FencedLock(waiting, "stock", ttl=LONG).acquire())
-        await eventually(waiting.answers.total, TIMEOUT)
+        await eventually(waiting.replies.total, TIMEOUT)
     await (await asyncio.wait_for(acquiring, TIMEOUT)).release()
 
 
@@ -153,7 +153,7 @@ async def test_renewals_and_other_names_wake_no_watcher(store: SqliteStore, path
             assert len(hints) == 1
 
 
-async def test_permit_is_the_lock_with_its_number(store: SqliteStore) -> None:
+async def test_permit_is_the_same_as_the_lock_with_its_number(store: SqliteStore) -> None:
     async with FencedLock(store, "api#0"), Semaphore(store, "api", permits=2) as term, FencedLock(store, "api#01"):
         assert term.permit == 1
         assert await Lease(store, "api#1").try_acquire() is None
@@ -173,10 +173,10 @@ async def test_semaphore_needs_few_requests_per_term(path: Path) -> None:
                 held.remove(term.permit)
 
     await asyncio.gather(*map(work, stores * 20))
-    assert sum(store.answers.total() for store in stores) < 5 * 180
+    assert sum(store.replies.total() for store in stores) < 5 * 180
 
 
-async def test_renewal_shares_a_commit_with_the_crowd_ahead_of_it(store: SqliteStore, path: Path) -> None:
+async def test_renewal_shares_a_commit_with_the_requests_ahead_of_it(store: SqliteStore, path: Path) -> None:
     holder = new_claim()
     await store.acquire(holder, queue=False, timeout=TIMEOUT)
     before = commits(path)
