@@ -64,7 +64,7 @@ def _check_permissions(path: Path) -> Finding:
     if not os.path.lexists(path.parent):
         advice = "Create the directory, or correct the path."
         return Finding("error", "permissions", f"the directory {path.parent} is missing or inaccessible", advice)
-    existing = filter(os.path.exists, (path.parent, path, f"{path}-journal"))
+    existing = filter(os.path.exists, (path.parent, path, Path(f"{path}-journal")))
     if denied := [str(needed) for needed in existing if not os.access(needed, os.R_OK | os.W_OK)]:
         advice = "Every instance needs read and write access to the directory, the file and its journal."
         return Finding("error", "permissions", f"this user can't read and write {', '.join(denied)}", advice)
