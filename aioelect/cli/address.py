@@ -3,10 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from redis.asyncio import Redis, RedisCluster
-
-from aioelect import ConfigurationError, aclose, stores
-from aioelect.stores.redis import url as redis_url
+from aioelect import aclose, stores
 
 
 @asynccontextmanager
@@ -17,15 +14,3 @@ async def open_store(url: str, prefix: str | None = None) -> AsyncIterator[store
         yield store
     finally:
         await aclose(store)
-
-
-@asynccontextmanager
-async def open_redis(url: str) -> AsyncIterator[Redis | RedisCluster]:
-    """Yield a client for the Redis at a URL, and close it afterwards."""
-    if url.partition("://")[0] not in redis_url.SCHEMES:
-        raise ConfigurationError("this command works only on Redis", reason="store")
-    redis = redis_url.client_from_url(url)
-    try:
-        yield redis
-    finally:
-        await redis.aclose()

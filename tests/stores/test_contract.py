@@ -4,12 +4,23 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from aioelect import Elector, FencedLock, Lease, Partitions, Run, Scheduler, Semaphore, stores
 from aioelect.scheduler import FinishedRun, JobStatus
-from aioelect.stores import Claim, Granted, Held, ListingStore, RecordStore, Store
+from aioelect.stores import (
+    Claim,
+    DiagnosingStore,
+    ForceReleaseStore,
+    Granted,
+    Held,
+    ListingStore,
+    QueueingStore,
+    RecordStore,
+    Store,
+)
 from aioelect.testing import Faults
 from support.programs import REDIS_VERSIONS
 from support.wait import eventually
@@ -34,6 +45,11 @@ WITH_RECORDS = [
 ]
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
+ON_REDIS = ["redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster"]
+WITH_SINCE = ["memory", *ON_REDIS, "quorum"]
+WITH_QUEUE = ["memory", *ON_REDIS]
+WITH_DIAGNOSIS = [*ON_REDIS, "quorum"]
+WITH_FORCE_RELEASE = ["sqlite", *ON_REDIS, "quorum", "kubernetes", "zookeeper", "consul"]
 
 NewStore = Callable[[], Store]
 
@@ -46,13 +62,18 @@ def on(kinds: list[str]) -> pytest.MarkDecorator:
 
 
 @pytest.fixture
+def memory() -> stores.MemoryStore:
+    return stores.MemoryStore()
+
+
+@pytest.fixture
 def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
     """Makes stores on the same servers, each like a process of its own."""
     fixture = request.getfixturevalue
     match kind:
         case "memory":
-            memory = stores.MemoryStore()
-            return lambda: Faults(memory)
+            shared = fixture("memory")
+            return lambda: Faults(shared)
         case "sqlite":
             path = fixture("tmp_path") / "locks.db"
             return lambda: stores.SqliteStore(path)
@@ -101,6 +122,12 @@ async def new_store(factory: NewStore) -> AsyncIterator[NewStore]:
 @pytest.fixture
 def store(new_store: NewStore) -> Store:
     return new_store()
+
+
+@pytest.fixture
+def operator(kind: str, new_store: NewStore, request: pytest.FixtureRequest) -> Store:
+    """A store with its optional protocols, which `Faults` would hide."""
+    return request.getfixturevalue("memory") if kind == "memory" else new_store()
 
 
 def new_claim(name: str, ttl: float = LONG) -> Claim:
@@ -162,10 +189,88 @@ async def test_holder(new_store: NewStore, name: str) -> None:
     token = await take(new_store(), new_claim(name)._replace(metadata='{"url":"a b"}'))
     other = new_store()
     holder = await other.holder(name, timeout=TIMEOUT)
-    assert holder and holder._replace(remaining=None) == ("pod ä:1", token, None, '{"url":"a b"}')
+    assert holder and (holder.identity, holder.token, holder.metadata) == ("pod ä:1", token, '{"url":"a b"}')
     assert holder.remaining and 0 < holder.remaining <= LONG + 1
     if isinstance(other, ListingStore):
         assert name in await other.names(timeout=TIMEOUT)
+
+
+@on(WITH_SINCE)
+async def test_since_is_the_time_of_the_acquisition_and_survives_a_renewal(new_store: NewStore, name: str) -> None:
+    store, other, claim = new_store(), new_store(), new_claim(name)
+    before = datetime.now(UTC)
+    await take(store, claim)
+    after = datetime.now(UTC)
+    first = await other.holder(name, timeout=TIMEOUT)
+    assert first and first.since and first.since.utcoffset() == timedelta(0)
+    assert before - timedelta(seconds=1) <= first.since <= after + timedelta(seconds=1)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    renewed = await other.holder(name, timeout=TIMEOUT)
+    assert renewed and renewed.since == first.since
+
+    await asyncio.sleep(0.002)  # some stores count in milliseconds
+    await store.release(claim, timeout=TIMEOUT)
+    await take(store, new_claim(name))
+    successor = await other.holder(name, timeout=TIMEOUT)
+    assert successor and successor.since and successor.since > first.since
+
+
+@on(WITH_QUEUE)
+@pytest.mark.parametrize("primitive", ["lock", "semaphore"])
+async def test_waiters_are_listed_in_order_until_they_leave_the_queue(
+    new_store: NewStore, operator: QueueingStore, name: str, primitive: str
+) -> None:
+    def new_lock(identity: str) -> FencedLock | Semaphore:
+        if primitive == "lock":
+            return FencedLock(new_store(), name, ttl=LONG, identity=identity)
+        return Semaphore(new_store(), name, permits=1, ttl=LONG, identity=identity)
+
+    async def expect_waiters(*identities: str) -> None:
+        async def are_listed() -> bool:
+            return tuple(await operator.waiters(name, timeout=TIMEOUT)) == identities
+
+        await eventually(are_listed, LONG / 2)
+
+    term = await new_lock("holder").acquire()
+    assert not await operator.waiters(name, timeout=TIMEOUT)
+    first = asyncio.create_task(new_lock("pod ä:2").acquire())
+    await expect_waiters("pod ä:2")
+    second = asyncio.create_task(new_lock("pod a:1").acquire())
+    await expect_waiters("pod ä:2", "pod a:1")
+    await term.release()
+    term = await first
+    await expect_waiters("pod a:1")
+    second.cancel()
+    await asyncio.wait({second})
+    await expect_waiters()
+    await term.release()
+
+
+@on(WITH_DIAGNOSIS)
+async def test_diagnosis_of_a_working_store_finds_no_error_and_leaves_locks_alone(
+    store: DiagnosingStore, name: str
+) -> None:
+    await take(store, claim := new_claim(name))
+    findings = await store.diagnose(timeout=TIMEOUT)
+    assert findings and all(finding.check and finding.message for finding in findings)
+    assert not [finding for finding in findings if finding.severity == "error"]
+    assert all(finding.advice for finding in findings if finding.severity == "warning")
+    assert await store.renew(claim, timeout=TIMEOUT)
+
+
+@on(WITH_FORCE_RELEASE)
+async def test_forced_release_requires_the_token_of_the_current_holder(
+    store: Store, operator: ForceReleaseStore, name: str
+) -> None:
+    token = await take(store, claim := new_claim(name))
+    assert not await operator.force_release(name, token - 1, timeout=TIMEOUT)
+    assert await store.renew(claim, timeout=TIMEOUT)
+    assert await operator.force_release(name, token, timeout=TIMEOUT)
+    assert not await store.renew(claim, timeout=TIMEOUT)
+    async with FencedLock(operator, name, ttl=LONG, wait=LONG / 2) as term:
+        assert term.token > token
+        assert not await operator.force_release(name, token, timeout=TIMEOUT)
+        await term.renew()
 
 
 @on(ALL)

@@ -1,6 +1,6 @@
 """Commands and messages for any kind of client, in any event loop."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -11,7 +11,7 @@ from aioelect._util import clock
 from aioelect.errors import ConfigurationError, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.redis.cluster import ClusterRouter, Seeds
-from aioelect.stores.redis.connector import Connector
+from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import unexpected
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.router import Router
@@ -38,20 +38,30 @@ class Connections:
                 router.subscription.probe()
                 raise
 
+    async def masters(self, *, timeout: float) -> Sequence[Address | None]:
+        """Return the addresses of all masters. None stands for the client's own address."""
+        with self._open.use() as router:
+            return await router.masters(timeout)
+
+    async def execute_on(self, address: Address | None, command: Command, *, timeout: float) -> object:
+        """Send a command to one of the `masters()`, and return the reply as `execute()` does."""
+        with self._open.use() as router:
+            (reply,) = await router.pipeline(address).send([command], timeout)
+        return reply
+
     async def scan(self, pattern: str, *, timeout: float) -> set[str]:
         """Return the keys that match a pattern, from all masters."""
         deadline = clock.now() + timeout
         found: set[str] = set()
-        with self._open.use() as router:
-            for address in await router.masters(timeout):
-                cursor = None
-                while cursor != b"0":
-                    command: Command = "SCAN", cursor or 0, "MATCH", pattern, "COUNT", 5000
-                    (reply,) = await router.pipeline(address).send([command], deadline - clock.now())
-                    if not isinstance(reply, list):
-                        raise unexpected(reply, pattern)
-                    cursor, keys = reply
-                    found.update(key.decode(errors="replace") for key in keys)
+        for address in await self.masters(timeout=timeout):
+            cursor = None
+            while cursor != b"0":
+                command: Command = "SCAN", cursor or 0, "MATCH", pattern, "COUNT", 5000
+                reply = await self.execute_on(address, command, timeout=deadline - clock.now())
+                if not isinstance(reply, list):
+                    raise unexpected(reply, pattern)
+                cursor, keys = reply
+                found.update(key.decode(errors="replace") for key in keys)
         return found
 
     @contextmanager

@@ -10,14 +10,14 @@ import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TypeVar
 
 from redis.asyncio import Redis, SentinelConnectionPool
 
 from aioelect._core import timing
-from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect._util.tasks import spawn
 from aioelect._util.validation import Duration
@@ -111,6 +111,26 @@ class QuorumStore:
         if free + len(holders) < self._majority:
             raise self._no_majority(answers)
         return None if free >= self._majority else max(holders, key=lambda holder: holder.token or 0)
+
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        requests = self._send(lambda voter: voter.force_release(name, token, timeout=timeout))
+        for request in requests.values():
+            self._finish_before_closing(request)
+        return self._verdict(await self._collect(requests, bool))
+
+    async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
+        requests = self._send(lambda voter: voter.diagnose(timeout=timeout))
+        replies = {voter: await request for voter, request in requests.items()}
+        if sum(not isinstance(reply, StoreError) for reply in replies.values()) < self._majority:
+            raise self._no_majority(replies)
+        findings: list[Finding] = []
+        for voter, reply in replies.items():
+            if isinstance(reply, StoreError):
+                advice = "Locks work only while a majority of the nodes is available. Restore this node."
+                findings.append(Finding("warning", "quorum", f"{voter.address}: {reply}", advice))
+            else:
+                findings += reply
+        return findings
 
     @contextmanager
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:

@@ -9,10 +9,11 @@ from typing import NamedTuple, TypeVar
 
 from redis.asyncio import Redis
 
-from aioelect._core.store import Claim, Hint, Holder
+from aioelect._core.store import Claim, Finding, Hint, Holder
 from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreUnavailable
+from aioelect.stores.redis import diagnosis
 from aioelect.stores.redis.errors import checked, unexpected
 from aioelect.stores.redis.keys import Layout, lock_value, milliseconds
 from aioelect.stores.redis.pipeline import Command
@@ -108,6 +109,17 @@ class Voter:
         """Return who has a confirmed lock here."""
         holder = await self._store.holder(name, timeout=timeout)
         return holder if holder and holder.token else None
+
+    async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
+        """Release the lock on this node if it was confirmed with this token."""
+        return await self._store.force_release(name, token, timeout=timeout)
+
+    async def diagnose(self, *, timeout: float) -> list[Finding]:
+        """Check this node's permissions and settings."""
+        findings = await diagnosis.diagnose(
+            self._connections, self._layout.prefix, diagnosis.quorum_checks, timeout=timeout
+        )
+        return diagnosis.labelled(self.address, findings)
 
     def watch(self, name: str, hint: Hint, waiter: str | None) -> AbstractContextManager[None]:
         """Watch the lock on this server."""

@@ -341,6 +341,22 @@ async def test_abstention_counts_from_the_restart(new_store: NewStore, servers: 
     assert isinstance(await new_store(longest_ttl=1).acquire(new_claim(), queue=False, timeout=20), Granted)
 
 
+async def test_diagnosis_reports_each_node_and_raises_without_a_majority(
+    new_store: NewStore, servers: list[Server]
+) -> None:
+    store = new_store()
+    servers[0].kill()
+    servers[1].call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    problems = [finding for finding in await store.diagnose(timeout=20) if finding.severity != "ok"]
+    assert [(finding.check, finding.message.split()[0]) for finding in problems] == [
+        ("quorum", f"127.0.0.1:{servers[0].port}:"),
+        ("eviction", f"127.0.0.1:{servers[1].port}:"),
+    ]
+    servers[1].kill()
+    with pytest.raises(StoreUnavailable):
+        await store.diagnose(timeout=20)
+
+
 async def test_documented_rights(store: QuorumStore, servers: list[Server]) -> None:
     page = (Path(__file__).parents[3] / "docs" / "stores" / "redis.md").read_text()
     rights = page.partition(">PASSWORD")[2].splitlines()[0].split()

@@ -1,6 +1,9 @@
--- Reply: {ms left, the holder without its owner value, its token}, or nil if the lock is free or only reserved.
-local lock, fence = unpack(KEYS) -- the fence is optional
+-- Read the current holder of a lock.
+-- Reply: nil if the lock is free or only reserved for a waiter. Otherwise {remaining ms, the server's time in seconds,
+-- the lock's value without the owner value, the token}.
+local lock, fence = unpack(KEYS) -- the fence is omitted while a cluster migrates the slot
 
 local found = redis.call('GET', lock)
 if not found or (#found == 16 and string.find(found, '^%x+$')) then return nil end
-return {redis.call('PTTL', lock), string.match(found, ' (.*)') or '', fence and redis.call('GET', fence) or ''}
+local now, description = tonumber(redis.call('TIME')[1]), string.match(found, ' (.*)') or ''
+return {redis.call('PTTL', lock), now, description, fence and redis.call('GET', fence) or ''}
