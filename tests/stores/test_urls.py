@@ -119,7 +119,7 @@ def test_prefix_is_rejected_by_a_store_that_has_none(url: str) -> None:
         ("http://:secret@host", "unknown scheme 'http': use one of .*redis"),
         ("host=db password=secret", "not a URL"),
         ("redis://:secret/x@host", "%2F"),
-        ("redis://me@home:secret@host/jobs", "number of a database"),
+        ("redis://me@home:secret@host/jobs", "not a database number"),
         ("redis://host?password=secret&typo=1", "typo"),
         ("redis+sentinel://host?sentinel_password=secret", "SERVICE"),
         ("redis+cluster://:secret@host:6379/1", "cluster"),

@@ -1,7 +1,8 @@
 """Locks in Redis or Valkey.
 
-A request goes from `store` through `script_registry` and `connections` to the router of its event loop (`router`,
-`sentinel` or `cluster`), which picks the `pipeline` of a server. Waiters are woken through the `subscription`.
+A request passes from `store` through `script_registry` and `connections` to the router of the running event loop
+(`router`, `sentinel` or `cluster`). The router selects a server, and sends the request over that server's `pipeline`.
+Waiters receive their notifications through `subscription`.
 """
 
 from aioelect.stores.redis.store import RedisStore, store_for, stores_of

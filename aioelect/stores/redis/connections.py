@@ -1,4 +1,4 @@
-"""Commands and messages for any kind of client, in any event loop."""
+"""One interface for commands and Pub/Sub, for standalone, Sentinel and Cluster clients, in any event loop."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ from aioelect.stores.redis.sentinel import SentinelRouter, Service
 
 
 class Connections:
-    """Our own connections to the servers of a client. They open on first use, and close when they are idle."""
+    """aioelect's own connections to a client's servers. They are opened on first use, and closed when they are idle."""
 
     def __init__(self, client: Redis | RedisCluster) -> None:
         connector, make_router = _topology(client)
@@ -27,9 +27,9 @@ class Connections:
         self._open = PerLoop(make_router, lambda router: router.aclose())
 
     async def execute(self, key: str, *commands: Command, timeout: float) -> list[object]:
-        """Send commands in one round trip to the server that has `key`, and return their replies.
+        """Send commands in one round trip to the server that owns `key`, and return their replies.
 
-        An error reply is a `Failure` among them. Without replies, this raises a `StoreError`.
+        An error reply is represented by a `Failure` in the list. If the replies don't arrive, a `StoreError` is raised.
         """
         with self._open.use() as router:
             try:
@@ -66,22 +66,22 @@ class Connections:
 
     @contextmanager
     def watch(self, channel: str, hint: Hint, waiter: str | None = None) -> Iterator[None]:
-        """Turn the messages of a channel into hints, by the rules of `Store.watch`."""
+        """Call `hint` for the messages of a channel, as `Store.watch` specifies."""
         with self._open.use() as router, router.subscription.watch(channel, hint, waiter):
             yield
 
     def is_subscribed(self, channel: str) -> bool:
-        """Return whether the messages of a channel arrive. If not, its watchers poll."""
+        """Return whether the subscription to a channel is working. If it is not, the channel's watchers poll."""
         router = self._open.peek()
         return router is not None and router.subscription.is_live(channel)
 
     def expect_message(self, channel: str) -> None:
-        """Check that the messages of a channel still arrive, since one should have come."""
+        """Check the subscription to a channel, because the caller has seen a change that should have been published."""
         if router := self._open.peek():
             router.subscription.expect_message(channel)
 
     def backlog(self) -> int:
-        """Return how many requests of the running event loop the servers have yet to answer."""
+        """Return the number of requests from the running event loop that are waiting for a reply."""
         router = self._open.peek()
         return router.backlog if router else 0
 
@@ -102,5 +102,6 @@ def _topology(client: object) -> tuple[Connector, Callable[[], Router]]:
     if not isinstance(pool, SentinelConnectionPool):
         return connector, partial(Router, connector)
     if not pool.is_master:
-        raise ConfigurationError("a client of replicas can't take a lock: use Sentinel.master_for()", reason="client")
+        message = "client connects to replicas, which can't grant locks: use Sentinel.master_for()"
+        raise ConfigurationError(message, reason="client")
     return connector, partial(SentinelRouter, connector, Service(pool.sentinel_manager, pool.service_name))

@@ -1,4 +1,7 @@
-"""Makes our own connections with the options of the user's client, since a busy pool must not delay a renewal."""
+"""Creates connections with the options of the user's client.
+
+The client's own connection pool is not used, because an exhausted pool would delay renewals.
+"""
 
 import socket
 import weakref
@@ -13,7 +16,7 @@ Address = tuple[str, int]
 
 CONNECT_TIMEOUT = 30.0  # generous, since TCP, TLS, AUTH, CLIENT SETNAME and SELECT each take a round trip
 
-# Prefixes of the options that tie a connection to its pool, or that we leave at their defaults.
+# Prefixes of the options that tie a connection to its pool, or that are left at their defaults.
 _NOT_COPIED = (
     "connection_",
     "event_dispatcher",
@@ -29,13 +32,13 @@ _NOT_COPIED = (
 )
 _CREDENTIALS = "username", "password", "credential_provider"
 
-# These are redis-py 8's defaults. They keep firewalls from dropping a quiet subscription, and find a dead one.
+# These are redis-py 8's defaults. They stop firewalls from dropping an idle connection, and detect a dead one.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 _KEEPALIVE_OPTIONS = {vars(socket)[name]: value for name, value in _KEEPALIVE.items() if name in vars(socket)}
 
 
 class Connector:
-    """Makes connections with the options of a pool or a cluster client, which it doesn't keep alive."""
+    """Creates connections with the options of a pool or a cluster client, to which it keeps only a weak reference."""
 
     def __init__(self, source: ConnectionPool | RedisCluster) -> None:
         theirs: dict[str, Any] = source.connection_kwargs
@@ -45,28 +48,28 @@ class Connector:
         self._class: Any
         if isinstance(source, RedisCluster):
             self._class = theirs["connection_class"]
-            self._options.pop("redis_connect_func", None)  # it prepares for reading from replicas
-        elif isinstance(source, SentinelConnectionPool):  # its own class would ask the user's pool for the address
+            self._options.pop("redis_connect_func", None)  # this callback only enables reads from replicas
+        elif isinstance(source, SentinelConnectionPool):  # Sentinel's connection class depends on the user's pool
             self._class = SSLConnection if issubclass(source.connection_class, SSLConnection) else Connection
         else:
             self._class = source.connection_class
-        if host := theirs.get("orig_host_address"):  # during maintenance, the pool points elsewhere for a while
+        if host := theirs.get("orig_host_address"):  # redis-py redirects the pool during server maintenance
             self._options["host"] = host
         if issubclass(self._class, Connection) and not theirs.get("socket_keepalive_options"):
             self._options |= {"socket_keepalive": True, "socket_keepalive_options": _KEEPALIVE_OPTIONS}
 
     def connection(self, address: Address | None = None) -> AbstractConnection:
-        """Return a new connection that is not open yet. By default it goes to the client's own address."""
+        """Return a new connection that is not open yet. The default address is the client's own."""
         options = self._current_options()
         if address:
             options["host"], options["port"] = address
         connection = self._class(**options)
-        # No CLIENT SETINFO: it costs a round trip, and twemproxy hangs up on it.
+        # Disable CLIENT SETINFO. It costs a round trip, and twemproxy closes the connection when it receives it.
         connection.driver_info = connection.lib_name = connection.lib_version = None
         return cast(AbstractConnection, connection)
 
     def pool_options(self) -> dict[str, Any]:
-        """Return the options for a redis-py pool. It has no timeouts, so the caller must set one."""
+        """Return the options for a redis-py pool. They disable all timeouts, so the caller must apply its own."""
         return self._current_options() | {"connection_class": self._class}
 
     def _current_options(self) -> dict[str, Any]:

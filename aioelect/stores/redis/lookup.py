@@ -1,4 +1,4 @@
-"""Asking sentinels or cluster nodes where the masters are."""
+"""Discovers the masters by querying sentinels or cluster nodes."""
 
 import asyncio
 import math
@@ -15,11 +15,13 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 _TIMEOUT = 15.0  # enough for a slow server's handshake and reply
-_HEAD_START = 0.25  # of the first server; it doubles for each further one
+_HEAD_START = 0.25  # the delay before the second server is queried; it doubles for each further server
 
 
 class Lookup:
-    """A search for servers that all requests share. It goes on when they time out, so that their retries can use it.
+    """A search for the masters that is shared by all requests.
+
+    The search continues when a request times out, so that the request's retry can use the result.
 
     Attributes:
         failure: why the last search failed, if it did.
@@ -35,18 +37,18 @@ class Lookup:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start a search, unless one is under way or has just ended."""
+        """Start a search, unless one is in progress or has just ended."""
         if (self._task is None or self._task.done() or self._task.cancelling()) and clock.now() >= self._due_at:
             self.started_at = clock.now()
             self._task = spawn(self._run())
 
     async def wait(self, timeout: float | None) -> None:
-        """Wait for the search that is under way."""
+        """Wait for the current search, if there is one."""
         if self._task and not self._task.done():
             await asyncio.wait({self._task}, timeout=timeout)
 
     async def aclose(self) -> None:
-        """Stop searching for good."""
+        """Cancel the current search, and prevent further searches."""
         self._due_at = self._fresh_for = math.inf
         if self._task:
             self._task.cancel()
@@ -64,10 +66,10 @@ class Lookup:
 
 
 async def first_answer(servers: Sequence[S], ask: Callable[[S], Coroutine[object, None, T]]) -> tuple[S, T]:
-    """Return the first server that answers, and its answer. If all fail, raise one of their errors.
+    """Return the first server that responds, and its response. If all servers fail, raise one of their errors.
 
-    The next server is asked when one fails or is late, and the late one may still win, as in Happy Eyeballs (RFC 8305).
-    So a server that hangs costs little time, and one that is slow needs no short timeout.
+    As in Happy Eyeballs (RFC 8305), the next server is queried when the previous one fails or is slow, and the slow
+    server may still win. A hung server therefore causes little delay, and no short timeout is needed.
     """
     remaining, head_start = list(servers), _HEAD_START
     asking: dict[asyncio.Task[T], S] = {}
@@ -89,6 +91,6 @@ async def first_answer(servers: Sequence[S], ask: Callable[[S], Coroutine[object
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
-    # Wrong credentials are the more useful explanation if other servers are merely down.
+    # Prefer an authentication error, which is more useful than the connection errors of servers that are down.
     rejections = (error for error in errors if isinstance(error.__cause__ or error, AuthenticationError))
     raise next(rejections, errors[-1] if errors else ConnectionError())

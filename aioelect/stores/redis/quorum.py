@@ -1,8 +1,10 @@
 """Locks on a majority of independent Redis servers.
 
-Any two majorities share a server. So two claims can't both have one, and every majority includes a server that knows
-the last token. A server that may have forgotten locks abstains until they have expired. The core counts a term from
-before its first request, which covers Redlock's rule that the time of the vote is taken off the ttl.
+Any two majorities have a node in common. Therefore two claims can't both win a majority, and every majority includes a
+node that knows the last token. A node that may have lost locks abstains from voting until those locks have expired.
+
+Redlock subtracts the duration of the vote from the ttl. No code for that is needed here, because the core measures
+every term from the time when its request was sent.
 """
 
 import asyncio
@@ -26,24 +28,25 @@ from aioelect.stores.redis.voter import No, Voter, Yes
 
 T = TypeVar("T")
 
-_SPLIT_PAUSE = 0.005  # at first; it grows with the time that the rounds have taken
-_UNCONFIRMED_PAUSE = 0.2
-_WITHDRAWAL_TIMEOUT = 10.0  # no caller waits for a withdrawal
-# A burst runs at the pace of the majority, so requests would pile up at a slower server, in front of its renewals.
-_MAX_LAG = 500  # requests
+_SPLIT_BACKOFF = 0.005  # the initial backoff after a split vote; the time spent on earlier rounds is added to it
+_UNCONFIRMED_RETRY = 0.2  # an unconfirmed vote is withdrawn without a notification, so waiters retry after this time
+_WITHDRAWAL_TIMEOUT = 10.0  # this can be long, because withdrawals run in the background
+# A burst proceeds at the speed of the majority, so requests would accumulate on a slower node and delay its renewals.
+_MAX_LAG = 500  # how many more pending requests a node may have than the majority
 
 
 class QuorumStore:
-    """Locks on several independent Redis or Valkey servers, a minority of which may fail or lose its data.
+    """A store that keeps each lock on a majority of independent Redis or Valkey servers.
 
-    This is Salvatore Sanfilippo's Redlock, with a second round trip that records a fencing token. It keeps no records,
-    so `Scheduler`, `Partitions` and `request_step_down()` don't accept it.
+    A minority of the servers may fail or lose their data. The algorithm is Salvatore Sanfilippo's Redlock, with a
+    second round trip that records a fencing token. This store keeps no records, so it can't be used with `Scheduler`,
+    `Partitions` or `request_step_down()`.
 
     Args:
-        clients: a `redis.asyncio.Redis` for each server: 3, 5 or another odd number.
-        prefix: what the keys begin with.
-        longest_ttl: the longest ttl that you use, in seconds or as a timedelta; the same in every instance. A server
-            that is new, restarted or emptied doesn't vote for this long.
+        clients: one `redis.asyncio.Redis` for each server. The number of servers must be odd, and at least 3.
+        prefix: the prefix of all keys and channels.
+        longest_ttl: the longest ttl of any of your locks, in seconds or as a timedelta. Use the same value in every
+            instance. A server that is new, was restarted or has lost its data doesn't vote for this long.
 
     Raises:
         ConfigurationError: If an argument is invalid.
@@ -61,7 +64,8 @@ class QuorumStore:
         if len(addresses) < 3 or len(addresses) % 2 == 0 or len(set(addresses)) < len(addresses):
             raise validation.invalid_argument("clients", addresses, "3, 5 or another odd number of different servers")
         self._majority = len(addresses) // 2 + 1
-        self._rounds = itertools.count(1)  # so that a late withdrawal can't take a vote that a later round has counted
+        # Rounds are numbered, so that a delayed withdrawal can't remove a vote that a later round has counted.
+        self._rounds = itertools.count(1)
         self._highest_token = 0
         self._releases: set[asyncio.Task[object]] = set()
 
@@ -69,12 +73,13 @@ class QuorumStore:
         return f"<QuorumStore {', '.join(voter.address for voter in self._voters)}>"
 
     async def commission(self, *, timeout: float = 5.0) -> None:
-        """Let new servers vote at once. Never call this on a quorum that is in use: two could get one lock.
+        """Let the servers of a new quorum vote immediately, instead of after `longest_ttl`.
 
-        If it fails or is cancelled, some of the servers may vote.
+        Never call this on a quorum that is in use, because two instances could then acquire the same lock. If the call
+        fails or is cancelled, it may have taken effect on some of the servers.
 
         Raises:
-            StoreError: If a server rejects the request, or doesn't answer within `timeout` seconds.
+            StoreError: If a server rejects the request, or doesn't respond within `timeout` seconds.
         """
         for voter in self._voters:
             if error := await voter.answer(voter.commission(timeout=timeout)):
@@ -89,8 +94,9 @@ class QuorumStore:
         while not (answer := await self._round(claim, began + timeout, waiting=queue)):
             elapsed = clock.now() - began
             if elapsed > timeout / 4:
-                raise StoreUnavailable(f"the vote on {claim.name!r} is split between instances", reason="no majority")
-            await asyncio.sleep(random.uniform(0, _SPLIT_PAUSE + elapsed))
+                message = f"several instances are competing for {claim.name!r}, and none has won a majority: try again"
+                raise StoreUnavailable(message, reason="no majority")
+            await asyncio.sleep(random.uniform(0, _SPLIT_BACKOFF + elapsed))
         return answer
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
@@ -146,7 +152,7 @@ class QuorumStore:
         await asyncio.gather(*(voter.aclose() for voter in self._voters))
 
     async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
-        """Hold one vote, and withdraw from it unless we win. Return None if nobody is known to have won."""
+        """Run one round of voting, and withdraw the votes unless the claim wins. Return None if no winner is known."""
         round_, timeout = next(self._rounds), deadline - clock.now()
         requests = self._send(
             lambda voter: voter.vote(
@@ -170,15 +176,15 @@ class QuorumStore:
         if len(tokens) + len(noes) < self._majority:
             raise self._no_majority(votes)
         if winner := next((no for no in noes if no.confirmed), None):
-            return Held(min(no.remaining if no.confirmed else _UNCONFIRMED_PAUSE for no in noes), winner.identity)
+            return Held(min(no.remaining if no.confirmed else _UNCONFIRMED_RETRY for no in noes), winner.identity)
         return None
 
     def _max_backlog(self) -> int:
-        """Return the backlog above which a server is left out of a vote. Only a minority can exceed it."""
+        """Return the backlog above which a node is excluded from a vote. Only a minority of the nodes can exceed it."""
         return sorted(voter.backlog for voter in self._voters)[self._majority - 1] + _MAX_LAG
 
     def _finish_before_closing(self, release: asyncio.Task[object]) -> None:
-        """Make `aclose()` wait for a release on one server, which may outlast the request that started it."""
+        """Make `aclose()` wait for a release on one node, which may still be pending when the majority has replied."""
         self._releases.add(release)
         release.add_done_callback(self._releases.discard)
 
@@ -200,9 +206,10 @@ class QuorumStore:
         *,
         tie_break_until: float = math.inf,
     ) -> dict[Voter, T | StoreError]:
-        """Return the answers once a majority has the same `key`, or all have come. Slower requests go on.
+        """Return the replies as soon as a majority of them have the same `key`, or all nodes have replied.
 
-        If a majority has answered but disagrees, wait for the others only until `tie_break_until`.
+        Pending requests continue in the background. If a majority has replied but doesn't agree, the remaining nodes
+        are awaited only until the time `tie_break_until`.
         """
         pending, timeout = set(requests.values()), None
         while True:
@@ -224,7 +231,7 @@ class QuorumStore:
     def _no_majority(self, answers: Mapping[Voter, object]) -> StoreError:
         errors = {voter.address: answer for voter, answer in answers.items() if isinstance(answer, StoreError)}
         details = "; ".join(f"{address}: {error}" for address, error in errors.items())
-        message = f"no majority of the {len(self._voters)} servers agrees ({details})"
+        message = f"could not get a majority of the {len(self._voters)} quorum nodes ({details})"
         rejections = [error for error in errors.values() if isinstance(error, StoreRejected)]
         if len(rejections) >= self._majority:
             return StoreRejected(message, reason=rejections[0].reason)
@@ -234,7 +241,7 @@ class QuorumStore:
     def _check_run_ids(self) -> None:
         for one, other in itertools.combinations(self._voters, 2):
             if one.run_id and one.run_id == other.run_id:
-                message = f"{one.address} and {other.address} are one server, with two votes: pass different servers"
+                message = f"{one.address} and {other.address} are the same server: pass one client for each server"
                 raise StoreRejected(message, reason="clients")
 
 
@@ -244,6 +251,6 @@ async def _withdraw(voter: Voter, claim: Claim, round_: int) -> None:
 
 def _independent(client: object) -> Redis:
     if not isinstance(client, Redis) or isinstance(client.connection_pool, SentinelConnectionPool):
-        message = "clients: expected a redis.asyncio.Redis for each server, without Sentinel or Cluster"
+        message = "clients must contain one redis.asyncio.Redis for each server: Sentinel and Cluster are not supported"
         raise ConfigurationError(message, reason="clients")
     return client

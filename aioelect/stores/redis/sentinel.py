@@ -1,4 +1,4 @@
-"""A master that is found through Sentinel."""
+"""Routes requests to a master that is discovered through Sentinel."""
 
 import copy
 from collections.abc import Sequence
@@ -16,12 +16,16 @@ from aioelect.stores.redis.lookup import Lookup, first_answer
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.router import Router
 
-_LOOKUP_WAIT = 1.0  # a lookup that has taken longer holds up no request, if a master is known
+_LOOKUP_WAIT = 1.0  # if a master is already known, requests don't wait for a lookup that is older than this
 
 
 @dataclass(slots=True)
 class Service:
-    """What the sentinels monitor. It outlasts idle connections, since the sentinels may be down at the next request."""
+    """A service that the sentinels monitor.
+
+    Its last known master is kept when idle connections are closed, because the sentinels may be down at the time of the
+    next request.
+    """
 
     sentinel: Sentinel
     name: str
@@ -29,9 +33,10 @@ class Service:
 
 
 class SentinelRouter(Router):
-    """Asks for the master before a request, up to ten times a second.
+    """Looks up the master before each request, but at most ten times per second.
 
-    Waiting for an error is not enough: a master that has been replaced keeps granting and renewing locks for seconds.
+    A lookup only after an error would not be enough, because the old master keeps granting and renewing locks for
+    several seconds after a failover.
     """
 
     def __init__(self, connector: Connector, service: Service) -> None:
@@ -47,23 +52,24 @@ class SentinelRouter(Router):
     async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
         """Send commands to the master."""
         deadline = clock.now() + timeout
-        minimum = 0.0 if self._master is None else timeout * 2 / 3  # only a blocked loop can leave us less
+        # With a known master, the lookup uses at most a third of the timeout, unless the event loop was blocked.
+        minimum = 0.0 if self._master is None else timeout * 2 / 3
         (master,) = await self.masters(timeout)
         return await self.pipeline(master).send(commands, max(deadline - clock.now(), minimum))
 
     async def masters(self, timeout: float) -> Sequence[Address]:
-        """Return the master. While the sentinels are slow or down, that is the last one they named."""
+        """Return the master's address. While the sentinels are slow or down, return the last known address."""
         self._lookup.start()
         if self._master is not None:
             timeout = min(timeout / 3, self._lookup.started_at + _LOOKUP_WAIT - clock.now())
         if timeout > 0:
             await self._lookup.wait(timeout)
         if self._master is None:
-            raise (self._lookup.failure or Failure("timeout", "no sentinel has answered")).error()
+            raise (self._lookup.failure or Failure("timeout", "no sentinel has responded")).error()
         return [self._master]
 
     async def aclose(self) -> None:
-        """Close all connections for good."""
+        """Close all connections. The router can't be used afterwards."""
         await super().aclose()
         await self._lookup.aclose()
         for client in self._sentinels:
@@ -72,9 +78,9 @@ class SentinelRouter(Router):
 
     async def _find_master(self) -> None:
         client, master = await first_answer(self._sentinels, self._ask)
-        self._sentinels.sort(key=lambda other: other is not client)  # it is asked first next time
+        self._sentinels.sort(key=lambda other: other is not client)  # query this sentinel first next time
         if self._master not in (None, master):
-            self.pipeline(self._master).close()  # what the old master still confirms is worthless
+            self.pipeline(self._master).close()  # pending replies from the old master must not be trusted
         self._master = self._service.last_master = master
 
     async def _ask(self, client: Redis) -> Address:

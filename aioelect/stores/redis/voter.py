@@ -1,4 +1,4 @@
-"""One server of a quorum. It knows nothing of the others."""
+"""The requests to one node of a quorum. `quorum` combines the replies of all nodes."""
 
 import os
 import re
@@ -22,24 +22,24 @@ from aioelect.stores.redis.store import RedisStore
 
 T = TypeVar("T")
 
-# Nobody waits for a slow server, so after NOSCRIPT the release could overtake the second attempt.
+# The caller doesn't wait for a slow node. If a vote had to be resent after NOSCRIPT, the release could arrive first.
 _VOTE = Script("quorum_vote", by_source=True)
 _CONFIRM = Script("quorum_confirm")
 _RELEASE = Script("quorum_release")
 
-_BALLOT_MS = 60_000  # the highest token is kept for this long after its lock has ended and the clock has passed it
-_PAUSE_MS = 300  # the head start of other processes after a release; enough even for one that polls
+_BALLOT_MS = 60_000  # how long the highest token is kept after its lock has ended and the clock has passed the token
+_PAUSE_MS = 300  # the head start that other processes get after a release; it is longer than their polling interval
 _WARN_EVERY = 60.0
 
 
 class Yes(NamedTuple):
-    """The lock is ours on this server, which proposes a token."""
+    """The node has granted the lock, and proposes a token."""
 
     token: int
 
 
 class No(NamedTuple):
-    """Another claim is in the way. Unless it is `confirmed`, it may go without a message."""
+    """Another claim has the node's vote. Unless that claim is `confirmed`, it may withdraw without a notification."""
 
     remaining: float
     identity: str | None
@@ -47,7 +47,7 @@ class No(NamedTuple):
 
 
 class Voter:
-    """The requests to one server. `lua/quorum_vote.lua` describes the keys."""
+    """One node of a quorum. `lua/quorum_vote.lua` describes the keys."""
 
     def __init__(self, client: Redis, prefix: str, longest_ttl: float) -> None:
         options = client.connection_pool.connection_kwargs
@@ -61,22 +61,27 @@ class Voter:
         self._longest_ttl = milliseconds(longest_ttl)
         self._id = secrets.token_hex(8)
         self._quiet_until = 0.0
-        self._skipped: set[str] = set()  # the owner values of claims that this server was not asked about
+        self._skipped: set[str] = set()  # the owner values of the claims whose vote was not sent to this node
 
     @property
     def backlog(self) -> int:
-        """The number of requests of the running event loop that this server has yet to answer."""
+        """The number of requests from the running event loop that are waiting for a reply from this node."""
         return self._connections.backlog()
 
     async def vote(
         self, claim: Claim, round_: int, highest_token: int, *, waiting: bool, max_backlog: int, timeout: float
     ) -> Yes | No:
-        """Take the lock here if it is free. A server with over `max_backlog` requests hears nothing of this claim."""
+        """Acquire the lock on this node if it is free.
+
+        If the node has more than `max_backlog` pending requests, neither the vote nor the claim's later requests are
+        sent to it.
+        """
         if (backlog := self.backlog) > max_backlog:
             self._skipped.add(claim.owner)
             raise _behind()
         self._skipped.discard(claim.owner)
-        if not backlog:  # it can afford needless requests again, and claims that are never released must not pile up
+        # Forget skipped claims once the node has caught up. Otherwise, claims that are never released would accumulate.
+        if not backlog:
             self._skipped.clear()
         keys = *self._keys(claim), self._register
         args = *_hold_args(claim, round_), highest_token, self._longest_ttl, self._process(), int(waiting)
@@ -87,26 +92,26 @@ class Voter:
             case [b"no", int(pttl), bytes(identity), int(confirmed)]:
                 return No(pttl / 1000, identity.decode(errors="replace") or None, bool(confirmed))
             case [b"abstain", int(left)]:
-                message = f"it is new, restarted or emptied, so it votes in {left / 1000:.1f} s"
+                message = f"the node is new, was restarted or has lost its data, and will vote in {left / 1000:.1f} s"
                 raise StoreUnavailable(message, reason="abstains")
         raise unexpected(reply, keys[0])
 
     async def confirm(self, claim: Claim, round_: int, token: int, *, timeout: float) -> bool:
-        """Record the token of the majority. Return False if the lock isn't ours here."""
+        """Record the token that the majority chose. Return False if the claim doesn't hold the lock on this node."""
         return await self._run(_CONFIRM, claim, (*_hold_args(claim, round_), token, self._channel(claim)), timeout)
 
     async def renew(self, claim: Claim, round_: int, *, timeout: float) -> bool:
-        """Restart the ttl. Return False if the lock isn't ours here."""
+        """Renew the lock. Return False if the claim doesn't hold it on this node."""
         return await self._run(_CONFIRM, claim, _hold_args(claim, round_), timeout)
 
     async def release(self, claim: Claim, round_: int, *, again: bool, keep: float, timeout: float) -> bool:
-        """Undo this round and all before it."""
+        """Release the vote that the claim has won in this round or an earlier round."""
         pause = self._process(), 0 if again else _PAUSE_MS
         args = lock_value(claim), round_, milliseconds(keep), self._channel(claim), *pause
         return await self._run(_RELEASE, claim, args, timeout)
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """Return who has a confirmed lock here."""
+        """Return the holder of the lock on this node. An unconfirmed vote doesn't count."""
         holder = await self._store.holder(name, timeout=timeout)
         return holder if holder and holder.token else None
 
@@ -122,11 +127,11 @@ class Voter:
         return diagnosis.labelled(self.address, findings)
 
     def watch(self, name: str, hint: Hint, waiter: str | None) -> AbstractContextManager[None]:
-        """Watch the lock on this server."""
+        """Watch the lock on this node."""
         return self._store.watch(name, hint, waiter=waiter)
 
     async def commission(self, *, timeout: float) -> None:
-        """Record that this server has never forgotten a lock."""
+        """Record that this node has never lost a lock, so that it votes immediately."""
         (info,) = await self._connections.execute(self._register, ("INFO", "server"), timeout=timeout)
         if not (isinstance(info, bytes) and (run_id := re.search(rb"run_id:(\w+)", info))):
             raise unexpected(info, self._register)
@@ -135,7 +140,10 @@ class Voter:
         checked(reply, self._register)
 
     async def answer(self, request: Awaitable[T]) -> T | StoreError:
-        """Return an error instead of raising it. Log it too, or nobody would notice until the next server fails."""
+        """Await a request, and return its error instead of raising it.
+
+        The error is also logged. Otherwise, the failure of one node would go unnoticed until the majority is lost.
+        """
         try:
             return await request
         except StoreError as error:
@@ -169,7 +177,9 @@ class Voter:
 
 
 def _behind() -> StoreUnavailable:
-    return StoreUnavailable("it has fallen far behind the other servers", reason="backlog")
+    return StoreUnavailable(
+        "the node has too many pending requests, and is skipped until it catches up", reason="backlog"
+    )
 
 
 def _hold_args(claim: Claim, round_: int) -> Command:

@@ -61,7 +61,7 @@ async def test_slot_moves(each_version: str | None, cluster: Cluster) -> None:
         holder = await store.holder(name, timeout=TIMEOUT)
         assert holder and holder.token == lock.token
         for locking in store, store.any_permit(1):
-            with pytest.raises(StoreUnavailable, match="moving the hash slot"):
+            with pytest.raises(StoreUnavailable, match="migrating the hash slot"):
                 await ask(locking, new_claim(name))
     assert await lock.release() and await permit.release()
 

@@ -81,7 +81,7 @@ async def test_one_server_twice(
     store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
 ) -> None:
     servers[1].kill()
-    with pytest.raises(StoreRejected, match="one server"):
+    with pytest.raises(StoreRejected, match="same server"):
         await lease(new_store([servers[0], proxies[0], servers[1]])).acquire()
     assert not count(servers[:1])
 

@@ -1,13 +1,15 @@
--- Free the lock if it is ours, unless this request is late and a later round counts on it.
--- Reply: 1 if it was freed.
+-- Release the lock on one node of a quorum, if the caller holds it. A delayed request from an earlier round is ignored,
+-- because a later round may have counted this vote. quorum_vote.lua describes the keys.
+-- Reply: 1 if the lock was released, otherwise 0.
 local lock, fence, ballot, pause = unpack(KEYS)
 local value, round, keep, channel, process, pause_ttl = unpack(ARGV)
 
 if redis.call('GET', lock) ~= value then return 0 end
 if tonumber(redis.call('HGET', ballot, 'round') or 0) > tonumber(round) then return 0 end
-redis.call('PEXPIRE', lock, keep) -- 0 deletes it
+redis.call('PEXPIRE', lock, keep) -- a value of 0 deletes the key
 
--- Nobody sleeps on a vote that was never confirmed. With a message, the losers would wake each other without end.
+-- Notify waiters only if the vote was confirmed. They don't wait for a notification after an unconfirmed vote, and
+-- the losers of a split vote would keep waking each other.
 if redis.call('PEXPIRE', fence, keep) == 1 then
   redis.pcall('PUBLISH', channel, keep)
   if pause_ttl ~= '0' and redis.call('HDEL', ballot, 'wanted') == 1 then

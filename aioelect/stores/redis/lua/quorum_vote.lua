@@ -1,9 +1,12 @@
--- Take the lock on one server of a quorum, and propose a token.
+-- Acquire the lock on one node of a quorum, and propose a token.
 --
--- fence     the token; missing until the majority is confirmed
--- ballot    hash: the `highest` confirmed token, the latest `round` of the lock's owner, whether it is `wanted`
--- pause     the process that has to let the others go first
--- register  hash: the server's `run` id, the time `since` which it has forgotten nothing, the `longest` ttl in use
+-- fence     the holder's token; it is written only when the holder confirms that it has a majority
+-- ballot    hash: the `highest` confirmed token, the holder's latest `round`, and `wanted` if an instance is waiting
+-- pause     the id of the process that has just released the lock, and must let the waiters go first
+-- register  hash: the server's `run` id, the time `since` which it has lost no data, and the `longest` ttl in use
+--
+-- Reply: {'yes', proposed token, run id}, {'no', remaining ms, holder's identity, 1 if the holder is confirmed}, or
+-- {'abstain', ms until this node votes again}.
 local lock, fence, ballot, pause, register = unpack(KEYS)
 local value, round, ttl, ballot_ttl, highest_seen, longest_ttl, process, waiting = unpack(ARGV)
 
@@ -11,13 +14,14 @@ local time = redis.call('TIME')
 local microseconds = tonumber(time[1]) * 1000000 + tonumber(time[2])
 local now = math.floor(microseconds / 1000)
 
--- Return the ms until all locks that this server may have forgotten have expired, and its run id.
+-- Return the ms until all locks that this server may have lost have expired, and the server's run id.
 local function abstention()
   local info = redis.call('INFO', 'server')
   local run, uptime = string.match(info, 'run_id:(%w+)'), string.match(info, 'uptime_in_seconds:(%-?%d+)')
   local known_run, since, longest = unpack(redis.call('HMGET', register, 'run', 'since', 'longest'))
-  since = tonumber(since or now) -- without a register, it has lost all data, and nobody knows when
-  if run ~= known_run then since = math.max(since, now - (tonumber(uptime) - 1) * 1000) end -- the uptime may be rounded up
+  since = tonumber(since or now) -- a missing register means that all data was lost at an unknown time
+  -- After a restart, count from the server's start. Subtract a second, because the uptime may be rounded up.
+  if run ~= known_run then since = math.max(since, now - (tonumber(uptime) - 1) * 1000) end
   since = math.min(since, now) -- the clock may have been set back
   longest = math.max(tonumber(longest or 0), tonumber(longest_ttl))
   redis.call('HSET', register, 'run', run, 'since', string.format('%.0f', since), 'longest', longest)

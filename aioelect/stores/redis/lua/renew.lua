@@ -1,5 +1,5 @@
--- Restart the ttl of a lock if it is ours. A full server accepts PEXPIRE, but would refuse SET.
--- Reply: 1 if it is ours.
+-- Renew a lock if the caller holds it. This uses PEXPIRE, because a server that is out of memory rejects SET.
+-- Reply: 1 if the lock was renewed, otherwise 0.
 local lock, fence = unpack(KEYS) -- the fence is optional
 local value, ttl, fence_ttl = unpack(ARGV)
 

@@ -1,5 +1,5 @@
--- Compare and set. Without `expected`, the record must be missing.
--- Reply: 1 if it was written.
+-- Write a record if its current value is `expected`. If that argument is omitted, the record must not exist.
+-- Reply: 1 if the record was written, otherwise 0.
 local channel, value, expected = unpack(ARGV)
 
 if (redis.call('GET', KEYS[1]) or nil) ~= expected then return 0 end
