@@ -11,7 +11,7 @@ from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
 from aioelect.errors import StoreError
 from aioelect.scheduler._group import Group
-from aioelect.scheduler._index import Index
+from aioelect.scheduler._index import job_index, scheduler_index
 from aioelect.scheduler._job import Job
 from aioelect.scheduler._slots import Slots
 from aioelect.scheduler._worker import Shared, Worker
@@ -23,7 +23,7 @@ class Instance:
     """Joins the scheduler's group, runs the workers, and keeps their jobs listed in the index."""
 
     def __init__(self, settings: Settings, jobs: Iterable[Job], *, concurrency: int, state: object) -> None:
-        self._index = Index(settings)
+        self._settings = settings
         self._indexer = Poller(Retry(settings, "record", persistent=True, reached=True))
         self._group = Group(settings, on_members=self._on_members, on_vacancies=self._on_vacancies)
         # A store that lacks a job's record may have lost the index, too.
@@ -103,5 +103,7 @@ class Instance:
 
     async def _update_index(self) -> float:
         await self._group.wait_until_member()
-        await self._index.update(lambda names: names.union(self._workers))
+        scheduler = self._settings.name
+        await job_index(self._settings, scheduler).update(lambda names: names.union(self._workers))
+        await scheduler_index(self._settings).update(lambda names: names | {scheduler})
         return _CHECK_INDEX_EVERY

@@ -1,7 +1,7 @@
 """`Jobs`: job definitions that need no store, so that any module can declare them."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Literal, Never, TypeVar
 
 from aioelect._util import validation
@@ -126,7 +126,7 @@ class JobRegistry:
 
     def _check_unused(self, name: str) -> None:
         if name in self._jobs:
-            raise ConfigurationError(f"there already is a job named {name!r}: pass another name", reason="name")
+            raise _name_in_use(name)
 
 
 class Jobs(JobRegistry):
@@ -145,10 +145,19 @@ class Jobs(JobRegistry):
         super().__init__()
         self._included = False
 
-    def include(self) -> list[Job]:
-        """Hand the jobs to a `Scheduler`, which calls this. After that, adding more jobs is an error."""
+    def add_to(self, scheduler: JobRegistry) -> None:
+        """Add these jobs to a scheduler, which may be running. `Scheduler(jobs=[...])` calls this for you.
+
+        The jobs are copied, so adding another job to this collection afterwards raises `UsageError`.
+
+        Raises:
+            ConfigurationError: the scheduler already has a job with one of these names. No job is added in that case.
+        """
+        if duplicates := self.job_names & scheduler.job_names:
+            raise _name_in_use(min(duplicates))
         self._included = True
-        return list(self._jobs.values())
+        for job in self._jobs.values():
+            add_job(scheduler, job)
 
     def _put(self, job: Job) -> None:
         if self._included:
@@ -157,8 +166,36 @@ class Jobs(JobRegistry):
         super()._put(job)
 
 
+def add_job(registry: JobRegistry, job: Job) -> None:
+    """Add a job that another registry has."""
+    registry.add(
+        job.function,
+        job.schedule,
+        name=job.name,
+        retries=job.retries,
+        retry_pause=job.retry_pause,
+        timeout=job.timeout,
+        missed="catch_up" if job.catch_up else "skip",
+        jitter=job.jitter,
+        misfire_grace=job.misfire_grace,
+    )
+
+
+def check_collections(jobs: object) -> list[Jobs]:
+    """Validate the `jobs` argument of a scheduler, and return it as a list."""
+    if isinstance(jobs, Iterable):
+        collections = list(jobs)
+        if all(isinstance(collection, Jobs) for collection in collections):
+            return collections
+    raise validation.invalid_argument("jobs", jobs, "a list of Jobs objects, such as jobs=[billing.jobs]")
+
+
 def check_job_name(name: str) -> str:
     """Return a job's name. A colon would make it ambiguous, since it follows the scheduler's name and a colon."""
     if ":" in validation.name("name", name):
         raise validation.invalid_argument("name", name, "a job's name without a colon")
     return name
+
+
+def _name_in_use(name: str) -> ConfigurationError:
+    return ConfigurationError(f"a job named {name!r} already exists: pass a different name", reason="name")

@@ -15,7 +15,7 @@ from aioelect.scheduler._control import Control, JobStatus, unknown_job
 from aioelect.scheduler._history import FinishedRun
 from aioelect.scheduler._instance import Instance
 from aioelect.scheduler._job import Job
-from aioelect.scheduler._jobs import JobRegistry, Jobs
+from aioelect.scheduler._jobs import JobRegistry, Jobs, check_collections
 from aioelect.scheduler._record import record_name
 
 
@@ -87,10 +87,8 @@ class Scheduler(JobRegistry, Service):
         self._state = state
         self._concurrency = validation.integer("concurrency", concurrency, minimum=1, maximum=1_000_000)
         self._control = Control(settings, self._jobs)
-        for collection in _check_collections(jobs):
-            for job in collection.include():
-                self._check_unused(job.name)
-                self._put(job)
+        for collection in check_collections(jobs):
+            collection.add_to(self)
 
     def __repr__(self) -> str:
         return f"<Scheduler {self._settings.name!r} jobs={len(self._jobs)}>"
@@ -221,11 +219,3 @@ class Scheduler(JobRegistry, Service):
 
     def _new_instance(self) -> Instance:
         return Instance(self._settings, self._jobs.values(), concurrency=self._concurrency, state=self._state)
-
-
-def _check_collections(jobs: object) -> list[Jobs]:
-    if isinstance(jobs, Iterable):
-        collections = list(jobs)
-        if all(isinstance(collection, Jobs) for collection in collections):
-            return collections
-    raise validation.invalid_argument("jobs", jobs, "a list of Jobs objects, such as jobs=[billing.jobs]")

@@ -167,9 +167,10 @@ async def test_exit_finishes_the_current_run_and_fails_no_other(server: Server) 
         scheduler.add(lambda: None, 0.1, name="frequent")
 
         @scheduler.job(0.1)
-        def slow():
+        def slow(run):
             began.set()
-            time.sleep(0.7)  # the interpreter waits for this thread before it calls the `atexit` handlers
+            while not run.term.stopping:
+                time.sleep(0.01)
 
         scheduler.start()
         began.wait()

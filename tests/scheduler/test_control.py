@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from aioelect import ConfigurationError, Run, Scheduler, StillRunning
+from aioelect.scheduler import list_schedulers
 from aioelect.testing import Faults
 from support.shop import DAY, START, Shop, fail, from_midnight, set_clock
 from support.virtual import forever, ignore_cancellation
@@ -26,6 +27,16 @@ async def test_status_shows_the_running_and_the_last_run() -> None:
     assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
     await outsider.forget("work")
     assert await outsider.status() == {}
+
+
+@from_midnight
+async def test_scheduler_is_listed_while_it_has_jobs_in_the_store() -> None:
+    shop = Shop()
+    assert await list_schedulers(shop.store) == []
+    await shop.run_for(1)
+    assert await list_schedulers(shop.store) == ["shop"]
+    await Scheduler(shop.store, "shop").forget("work")
+    assert await list_schedulers(shop.store) == []
 
 
 @from_midnight

@@ -295,7 +295,7 @@ def test_two_collections_may_not_share_a_name() -> None:
     collections = Jobs(), Jobs()
     for jobs in collections:
         jobs.add(fail, 1)
-    with pytest.raises(ConfigurationError, match="already is a job named 'fail'"):
+    with pytest.raises(ConfigurationError, match="a job named 'fail' already exists"):
         Scheduler(MemoryStore(), "shop", jobs=collections)
 
 
