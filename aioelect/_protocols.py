@@ -1,4 +1,4 @@
-"""`Term`: what your work can see and do while it holds a lock. `_core/term.py` implements it."""
+"""`Term`: the public interface of a held lock. `_core/term.py` implements it."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
@@ -9,11 +9,12 @@ Ts = TypeVarTuple("Ts")
 
 
 class Term(Protocol):
-    """Your hold on a lock or on leadership, from its grant to its end.
+    """The period during which you hold a lock or are the leader, from the acquisition to the release or loss.
 
-    A term is valid until 0.8 ttl after its last confirmed request was sent. The properties, `remaining()` and `check()`
-    read only a local clock. Any thread may use them, and they are right even just after the event loop was blocked or
-    the machine was suspended. The other methods belong to the event loop that acquired the lock.
+    A term is valid until its deadline, which is 0.8 ttl after the last successful acquisition or renewal was sent. The
+    properties, `remaining()` and `check()` read only a local clock. They are thread-safe, and are correct even
+    immediately after the event loop was blocked or the machine was suspended. Call the other methods only in the event
+    loop that acquired the lock.
 
     Examples:
         >>> async with FencedLock(redis, "stock") as term:
@@ -28,36 +29,36 @@ class Term(Protocol):
 
     @property
     def identity(self) -> str:
-        """The name of this instance, as others see it."""
+        """The name of the instance that holds the lock, as it appears to other instances."""
 
     @property
     def token(self) -> int:
-        """The fencing token: higher than that of every earlier term of this name. Send it with each write.
+        """The fencing token, which is higher than that of every earlier term of this lock. Send it with each write.
 
         Raises:
-            ConfigurationError: the store makes no tokens, and you passed no `tokens`.
+            ConfigurationError: the store doesn't issue tokens, and the lock was created without `tokens`.
         """
 
     @property
     def permit(self) -> int:
-        """The number of a semaphore's permit, from 0. For anything else, 0."""
+        """The number of the semaphore permit, starting at 0. It is always 0 for locks and elections."""
 
     @property
     def is_valid(self) -> bool:
-        """True until the lock is released or lost, or its deadline passes. Once false, it stays false."""
+        """True until the lock is released or lost, or its deadline passes. It never becomes True again."""
 
     @property
     def stopping(self) -> bool:
-        """True once you should start no new job: the term was asked to end, or is no longer valid.
+        """True once you should start no new work, because a stop was requested or the term is no longer valid.
 
         In a thread of `to_thread()`, it is also true once that call has been cancelled.
         """
 
     def remaining(self) -> float:
-        """Return the seconds until the deadline, which each renewal moves. 0.0 if the term is not valid."""
+        """Return the seconds until the deadline, which each renewal extends. Return 0.0 if the term is not valid."""
 
     def check(self) -> None:
-        """Raise unless the term is valid. Call this before a write that can't be fenced.
+        """Raise an error if the term is no longer valid. Call this before a write that can't be fenced.
 
         Raises:
             LeaseLost: the lock is lost, or its deadline has passed.
@@ -65,53 +66,57 @@ class Term(Protocol):
         """
 
     async def renew(self) -> None:
-        """Renew now, and so learn from the store whether the lock is still yours. Cancelling this loses nothing.
+        """Renew the lock now, which also confirms with the store that you still hold it.
+
+        Cancelling this call doesn't affect the term.
 
         Raises:
-            LeaseLost: the lock is lost. Your work is cancelled, too.
+            LeaseLost: the lock has been lost. The term's work is cancelled as well.
             NotHeld: you have released the lock.
             StoreError: this attempt failed. The term stays valid until its deadline.
         """
 
     async def release(self) -> bool:
-        """Cancel and await the tasks of `start_soon()`, wait for `to_thread()`, then release. Safe to repeat.
+        """Cancel and await the `start_soon()` tasks, wait for the `to_thread()` calls, and then release the lock.
 
-        It waits up to 2 s for the store, and a slower release finishes in the background. If that fails, the lock is
-        left to expire. A cancellation is raised only after the wait.
+        This method is idempotent. It waits up to 2 s for the store, after which the release continues in the
+        background. If the release fails, the lock is left to expire. If the caller is cancelled, the cancellation is
+        raised only after that wait.
 
-        Don't call this in a task that the work waits for, such as a `TaskGroup` child: each would wait for the other.
+        Don't call this in a task that the term's work is waiting for, such as a child in its `TaskGroup`, because that
+        would deadlock.
 
         Returns:
             False if the lock had been lost, or if this is a forked child, which holds none of its parent's locks.
 
         Raises:
-            UsageError: called by an elector's work, by a task of `start_soon()`, or while another task is in
-                the lock's block. Use `resign()` there.
-            Exception: the first error of a task of `start_soon()`.
+            UsageError: the caller is an elector's work or a `start_soon()` task, or another task is inside the lock's
+                `async with` block. Use `resign()` in those cases.
+            Exception: the first exception that a `start_soon()` task has raised.
         """
 
     def resign(self) -> None:
-        """Ask this term to end, without waiting for it.
+        """Request the end of this term, and return immediately.
 
-        An elector's work may finish within `shutdown_timeout`, and the elector campaigns again after ttl/3, at most
-        5 s. A lock's block is cancelled at once, and ends without an error.
+        An elector's work has `shutdown_timeout` to finish, and the elector campaigns again after ttl/3 or 5 s,
+        whichever is shorter. The `async with` block of a lock is cancelled immediately, and exits without an exception.
         """
 
     def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
         """Run `function(*args)` in a task that is cancelled and awaited before the lock is released.
 
-        If the task raises, the term ends, and the error counts as one of your block or work. Nothing is started once
-        the work has been cancelled.
+        If the task raises an exception, the term ends, and the exception is treated as if your block or work had raised
+        it. If the term's work has already been cancelled, the function is not called.
         """
 
     async def to_thread(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
         """Run `function(*args)` in a worker thread, and return its result. The lock is not released while it runs.
 
-        A thread can't be cancelled, so a cancellation is raised only when the function has returned. A long function
-        should look at `stopping`, and call `check()` before it writes.
+        A thread can't be interrupted, so a cancellation is raised only after the function has returned. A long-running
+        function should check `stopping` regularly, and call `check()` before each write.
 
         Raises:
-            LeaseLost, NotHeld: the term is already over.
+            LeaseLost, NotHeld: the term has already ended.
         """
 
     def every(
@@ -122,13 +127,14 @@ class Term(Protocol):
         immediately: bool = True,
         missed: Literal["skip", "catch_up"] = "skip",
     ) -> AsyncIterator[None]:
-        """Loop at a fixed rate until the term is `stopping`. A late step doesn't shift the steps after it.
+        """Iterate at a fixed rate until the term is `stopping`. A late iteration doesn't delay the following ones.
 
         Args:
-            interval: seconds or timedelta, at least 1 ms.
-            jitter: delays each step by a random time up to this; at most `interval`.
-            immediately: whether the first step comes at once, or after one interval.
-            missed: whether to skip the steps that fell due while your code ran, or to catch up on them.
+            interval: the time between iterations, in seconds or as a timedelta. It must be at least 1 ms.
+            jitter: the maximum random delay of each iteration. It must not exceed `interval`.
+            immediately: whether the first iteration starts immediately, or after one interval.
+            missed: whether iterations that became due while your code was running are skipped, or are run one after
+                another.
 
         Raises:
             ConfigurationError: an argument is invalid.

@@ -258,4 +258,4 @@ async def test_slow_release_that_finds_the_lock_gone_is_logged(caplog: pytest.Lo
     await faults.lose(term)
     await term.release()
     await aclose(faults)
-    assert "already gone" in caplog.text and not await is_held(store)
+    assert "already been lost" in caplog.text and not await is_held(store)

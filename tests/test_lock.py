@@ -113,7 +113,7 @@ async def test_failed_acquisition_is_undone() -> None:
 async def test_late_grant_starts_no_work() -> None:
     faults = Faults(MemoryStore())
     faults.delay(0, 0.85)
-    with pytest.raises(StoreUnavailable, match="raise the ttl"):
+    with pytest.raises(StoreUnavailable, match="use a longer ttl"):
         await FencedLock(faults, "a", ttl=1, wait=3).acquire()
 
 
@@ -372,7 +372,7 @@ async def test_release_finds_the_lock_gone(caplog: pytest.LogCaptureFixture) -> 
             faults.fail_next(request="renew")
             await faults.lose(term)
     assert isinstance(seen[-1], events.Ended) and seen[-1].already_lost
-    assert "already gone" in caplog.text
+    assert "already been lost" in caplog.text
 
 
 @pytest.mark.parametrize("then", ["release", "aclose"])

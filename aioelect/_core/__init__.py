@@ -1,1 +1,1 @@
-"""The life of one lock, on any store. Read `acquire.py`, `term.py` and `cancel.py` first."""
+"""The store-independent lock algorithm. Start with `acquire.py`, then read `renewal.py`, `term.py` and `work.py`."""

@@ -1,4 +1,4 @@
-"""A semaphore on any store: each permit is a lock, and a claim takes the first that is free."""
+"""Semaphores on any store. Each permit is a separate lock, and a claim acquires the first free one."""
 
 import asyncio
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ def permit_name(name: str, permit: int) -> str:
 
 
 def any_permit(store: Store, permits: int) -> Locking:
-    """Return the requests for one claim on a semaphore."""
+    """Return the operations for one claim on a semaphore."""
     return store.any_permit(permits) if isinstance(store, PermitStore) else _EachPermit(store, permits)
 
 
@@ -24,16 +24,16 @@ class _EachPermit:
 
     def __init__(self, store: Store, permits: int) -> None:
         self._store = store
-        self._ask_at = [0.0] * permits
+        self._retry_at = [0.0] * permits
         self._queued: set[int] = set()
-        self._tried = 0  # the permit that we hold, or may hold, is the last that we tried
+        self._tried = 0  # the permit that we hold, or may hold, is the one that was tried last
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         abandoned: list[float] = []
-        for _ in self._ask_at:
+        for _ in self._retry_at:
             permit = self._permit(claim)
-            if self._ask_at[permit] <= clock.now():
-                asked_at = self._ask_at[permit]
+            if self._retry_at[permit] <= clock.now():
+                retry_at = self._retry_at[permit]
                 answer = await self._store.acquire(_for_permit(claim, permit), queue=queue, timeout=timeout)
                 if isinstance(answer, Granted):
                     await self._leave_other_queues(claim, timeout)
@@ -42,12 +42,12 @@ class _EachPermit:
                     self._queued.add(permit)
                 if answer.abandoned:
                     abandoned.append(answer.remaining)
-                elif self._ask_at[permit] == asked_at:  # otherwise a hint has come meanwhile
-                    self._ask_at[permit] = clock.now() + min(answer.remaining, claim.ttl)
+                elif self._retry_at[permit] == retry_at:  # otherwise a hint arrived during the request
+                    self._retry_at[permit] = clock.now() + min(answer.remaining, claim.ttl)
             self._tried += 1
         if abandoned:
             return Held(min(abandoned), abandoned=True)
-        return Held(max(0.0, min(self._ask_at) - clock.now()))
+        return Held(max(0.0, min(self._retry_at) - clock.now()))
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         return await self._store.renew(_for_permit(claim, self._permit(claim)), timeout=timeout)
@@ -62,23 +62,23 @@ class _EachPermit:
     @contextmanager
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
         def on_hint(permit: int, seconds: float) -> None:
-            self._ask_at[permit] = clock.now()
+            self._retry_at[permit] = clock.now()
             hint(seconds)
 
         with ExitStack() as stack:
-            for permit in range(len(self._ask_at)):
+            for permit in range(len(self._retry_at)):
                 stack.enter_context(
                     self._store.watch(permit_name(name, permit), partial(on_hint, permit), waiter=waiter)
                 )
             yield
 
     def _permit(self, claim: Claim) -> int:
-        # Waiters begin at different permits, so that they rarely collide.
-        return (int(claim.waiter, 16) + self._tried) % len(self._ask_at)
+        # Waiters start at different permits, so that they rarely compete for the same one.
+        return (int(claim.waiter, 16) + self._tried) % len(self._retry_at)
 
     async def _leave_other_queues(self, claim: Claim, timeout: float) -> None:
         others = [_for_permit(claim, permit) for permit in self._queued - {self._permit(claim)}]
-        # Errors don't matter: a place that is left behind costs one reservation.
+        # Errors are ignored, because a leftover queue entry only delays the next waiter by one reservation.
         await asyncio.gather(*(self._store.release(other, timeout=timeout) for other in others), return_exceptions=True)
         self._queued.clear()
 

@@ -1,4 +1,4 @@
-"""`Poller`: the loop of everything that follows the store. It reads, then sleeps until a hint or a timer wakes it."""
+"""`Poller`: a loop that reads from the store, and then sleeps until a hint or a timer wakes it."""
 
 from collections.abc import Awaitable, Callable
 
@@ -10,11 +10,11 @@ from aioelect.errors import StoreError
 Step = Callable[[], Awaitable[float]]
 """Reads from the store, acts on the result, and returns the seconds until it should be called again."""
 
-_GRACE = 1.0  # if a driver swallows the cancellation of a step, it is repeated after this
+_GRACE = 1.0  # seconds after which a step is cancelled again, in case a driver swallowed the cancellation
 
 
 class Poller:
-    """Calls a step at once, and then whenever it is due or woken. After a store error, it backs off."""
+    """Calls a step immediately, and then whenever it is due or woken. It backs off after a store error."""
 
     def __init__(self, retry: Retry) -> None:
         self.retry = retry
@@ -27,7 +27,7 @@ class Poller:
         self._alarm.wake_within(within)
 
     def stop(self) -> None:
-        """Let `run()` return, and cancel the step if one is running."""
+        """Make `run()` return, and cancel the step if it is running."""
         self._interrupter.stop()
 
     async def run(self, step: Step) -> None:

@@ -9,10 +9,10 @@ from aioelect.errors import ConfigurationError
 
 
 def record_store(store: Store, feature: str) -> RecordStore:
-    """Return the store, or raise ConfigurationError if it doesn't keep the records that a feature needs."""
+    """Return the store if it supports the records that a feature needs. Otherwise raise ConfigurationError."""
     if not isinstance(store, RecordStore):
-        message = f"{feature} needs a store that keeps records, and {type(store).__name__} doesn't"
-        raise ConfigurationError(f"{message}: use another, such as Redis or PostgresStore", reason="store")
+        message = f"{feature} needs a store that supports records, and {type(store).__name__} doesn't"
+        raise ConfigurationError(f"{message}: use a store such as Redis or PostgresStore", reason="store")
     return store
 
 
@@ -29,12 +29,12 @@ class Records:
             return await self._store.read_record(name, timeout=request.timeout)
 
     async def write(self, name: str, value: str, *, expected: str | None) -> bool:
-        """Write a record if it is still `expected`, and return whether it was."""
+        """Write a record if its current value is `expected`, and return whether it was written."""
         async with self._settings.request() as request:
             return await self._store.write_record(name, value, expected=expected, timeout=request.timeout)
 
     async def update(self, name: str, change: Callable[[str | None], str]) -> str:
-        """Replace a record by `change(record)`, and start over after a conflicting write. Return the new record."""
+        """Replace a record with `change(record)`, retrying after a conflicting write. Return the new record."""
         while True:
             old = await self.read(name)
             new = change(old)

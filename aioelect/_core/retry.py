@@ -1,4 +1,4 @@
-"""`Retry`: what to do after a failed request."""
+"""`Retry`: the backoff and reporting for failed requests."""
 
 import logging
 import math
@@ -12,17 +12,17 @@ from aioelect.events import Request, RequestFailed
 
 
 class Retry:
-    """Counts and reports the failures of a request that is repeated.
+    """Counts and reports the failures of a request that is retried.
 
-    `StoreRejected` is final, unless the caller is `persistent` and has `reached` the store before. Its settings were
-    correct once, so whoever changed the store may change it back.
+    `StoreRejected` is not retried, unless the caller is `persistent` and has `reached` the store before. In that case
+    the configuration was correct earlier, so the cause is a change on the server that may be reverted.
     """
 
     __slots__ = ("_persistent", "_reached", "_request", "_settings", "error", "failing_since", "failures")
 
     def __init__(self, settings: Settings, request: Request, *, persistent: bool = False, reached: bool = False):
-        self.error: StoreError | None = None  # of the last request
-        self.failures = 0  # in a row
+        self.error: StoreError | None = None  # the error of the last request
+        self.failures = 0  # consecutive failures
         self.failing_since = math.inf
         self._settings = settings
         self._request = request
@@ -30,14 +30,14 @@ class Retry:
         self._reached = reached
 
     def succeeded(self) -> None:
-        """Note that the store has answered."""
+        """Record a successful request."""
         if self.error:
             settings = self._settings
-            log_throttled(settings.traffic, "recovered", logging.INFO, "%s: the store answers again", settings.name)
+            log_throttled(settings.traffic, "recovered", logging.INFO, "%s: the store has recovered", settings.name)
         self.error, self.failures, self.failing_since, self._reached = None, 0, math.inf, True
 
     def failed(self, error: StoreError) -> float:
-        """Report a failure, and return the seconds to pause. Raise the error if it is final."""
+        """Report a failure, and return the backoff in seconds. Raise the error if it must not be retried."""
         settings = self._settings
         error.name = settings.name
         if isinstance(error, StoreRejected) and not (self._persistent and self._reached):

@@ -8,7 +8,7 @@ from aioelect._util import clock, validation
 
 
 class Ticks(AsyncIterator[None]):
-    """Steps at a fixed rate. It is not a generator, so cancelling the wait for a step doesn't end the loop."""
+    """Yields at a fixed rate. It is not a generator, so cancelling the wait for a tick doesn't end the iteration."""
 
     def __init__(
         self,

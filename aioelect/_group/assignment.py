@@ -1,10 +1,11 @@
-"""Which member of a group serves which partition. There is no I/O here.
+"""Assigns partitions to the members of a group. This module does no I/O.
 
-The assignment is only a plan. What keeps two consumers apart is the lock of each partition. The roster has:
+The assignment is only a plan. Each partition's lock is what prevents two consumers from running at the same time. The
+roster contains these fields:
 
-    count       for each member, how many partitions it knows of
-    partitions  for each member, its share
-    declined    for each partition that members have failed to serve, their ids in that order
+    count       for each member, the number of partitions that it is configured with
+    partitions  for each member, the partitions that are assigned to it
+    declined    for each failing partition, the IDs of the members on which it has failed, oldest first
 """
 
 from collections.abc import Collection
@@ -13,9 +14,9 @@ from aioelect._group.roster import Roster
 
 
 def balance(roster: Roster) -> None:
-    """Share the partitions evenly, and move as few as possible.
+    """Distribute the partitions evenly, moving as few as possible.
 
-    Once any member is proven, those on probation keep what they have, but get nothing more.
+    If there is a proven member, the members on probation keep their partitions but receive no new ones.
     """
     members = roster.members
     if not members:
@@ -37,7 +38,7 @@ def balance(roster: Roster) -> None:
 
 
 def decline(roster: Roster, key: str, *, still: Collection[int], again: Collection[int]) -> None:
-    """Keep a member's entries only for the partitions in `still`, and put it last for those in `again`."""
+    """Update a member's declined partitions: keep those in `still`, and move it to the end for those in `again`."""
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     for number in again:
         declined[str(number)] = [*(other for other in declined.get(str(number), ()) if other != key), key]
@@ -49,7 +50,7 @@ def decline(roster: Roster, key: str, *, still: Collection[int], again: Collecti
 
 
 def partitions_of(roster: Roster, key: str) -> set[int]:
-    """Return the partitions that a member should serve: its share, and those for which it is the substitute."""
+    """Return the partitions that a member should serve, including those that it takes over from failing members."""
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     failing = set[str]().union(*declined.values())
 
@@ -58,7 +59,7 @@ def partitions_of(roster: Roster, key: str) -> set[int]:
         if owner not in keys:
             return owner
         willing = set(_eligible(roster)).difference(keys)
-        if not willing:  # it fails everywhere, so they take turns until it works somewhere
+        if not willing:  # the partition fails on every member, so they take turns until one succeeds
             return keys[0]
         return max(willing, key=lambda other: (other not in failing, roster.rank(other, str(number))))
 

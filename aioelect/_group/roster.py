@@ -1,4 +1,4 @@
-"""The record that lists the members of a group. There is no I/O here."""
+"""The record that lists the members of a group. This module does no I/O."""
 
 import hashlib
 import json
@@ -11,9 +11,10 @@ class Member:
     """One instance in a group.
 
     Attributes:
-        slot: the number of the lock that it holds to show that it is alive.
-        proven: whether it has outlived its probation. Until then, it takes no work away from members that have.
-        data: what `Partitions` or the scheduler store about it, and any fields of a later version.
+        slot: the number of the lock that the member holds to prove that it is alive.
+        proven: whether the member has completed its probation. Until then, it takes no work away from proven members.
+        data: the fields that `Partitions` or the scheduler store about the member, and any fields that were written by
+            a later version.
     """
 
     identity: str
@@ -24,14 +25,14 @@ class Member:
 
 @dataclass(slots=True)
 class Roster:
-    """The members by their random ids, and further `data` as for `Member`."""
+    """The members of a group by their random IDs. `data` holds additional fields, as it does in `Member`."""
 
     members: dict[str, Member] = field(default_factory=dict)
     data: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def decode(cls, record: str | None) -> Self:
-        """Parse a record. A damaged one counts as empty, so the members join again."""
+        """Parse a record. A corrupt record is treated as empty, which makes the members join again."""
         try:
             data = json.loads(record or "")
             members = {
@@ -43,7 +44,7 @@ class Roster:
         return cls(members, data)
 
     def encode(self) -> str:
-        """Return the record. Equal rosters give equal records."""
+        """Serialize the roster. Equal rosters produce identical records."""
         members = {
             key: member.data | {"identity": member.identity, "slot": member.slot, "proven": member.proven}
             for key, member in self.members.items()
@@ -51,10 +52,10 @@ class Roster:
         return json.dumps(self.data | {"members": members}, sort_keys=True, separators=(",", ":"))
 
     def successors(self, key: str) -> list[str]:
-        """Return the members whose slots this one watches: the next in the ring, and more if those are newcomers.
+        """Return the members that this member monitors: the next in the ring, and more if that one is on probation.
 
-        A proven member watches all up to the next proven one. Otherwise a crash-looping instance could hide a dead
-        member behind its incarnations, each of which seems alive for a ttl but watches nobody.
+        A proven member monitors all members up to the next proven one. Otherwise a crash-looping instance could hide a
+        dead member, because each of its processes appears to be alive for a ttl but monitors nobody.
         """
         watched = []
         for other in sorted(self.members.keys() - {key}, key=lambda other: (other < key, other)):
@@ -64,5 +65,5 @@ class Roster:
         return watched
 
     def rank(self, key: str, item: str) -> tuple[bool, bytes]:
-        """Return how strong a member's claim to an item is: proven members first, then by rendezvous hashing."""
+        """Return a member's rank for an item. Proven members rank highest, and rendezvous hashing breaks ties."""
         return self.members[key].proven, hashlib.blake2b(f"{key}:{item}".encode(), digest_size=8).digest()

@@ -1,1 +1,1 @@
-"""Helpers that know nothing about locks."""
+"""General utilities that do not depend on the lock algorithm."""

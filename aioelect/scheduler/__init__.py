@@ -1,4 +1,4 @@
-"""Jobs that run on a schedule, each run on one instance."""
+"""Scheduled jobs. Each run of a job is executed by one instance of your service."""
 
 from aioelect.scheduler._control import JobStatus
 from aioelect.scheduler._history import FinishedRun

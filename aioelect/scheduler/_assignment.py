@@ -1,10 +1,10 @@
-"""Which instances follow a job, and whose schedule is in force. There is no I/O here.
+"""Decides which instances are responsible for a job, and whose schedule is in effect. This module does no I/O.
 
-A job's record names two candidates: of the members that have the job, those that rank highest by rendezvous hashing.
-The first is the assignee, and runs the job. The second is the backup, and steps in when a run is a ttl overdue. The
-other members stand by: they send no requests for the job until a candidate that they know of has gone.
+A job's record names two candidates. They are the two members that rank highest by rendezvous hashing among those that
+define the job. The first is the assignee, which runs the job. The second is the backup, which takes over when a run is
+one ttl overdue. The other members are on standby, and send no requests for the job until a candidate leaves.
 
-The assignment is only a plan. What prevents overlapping and repeated runs is the job's lock and its record.
+The assignment is only a plan. The job's lock and its record are what prevent overlapping and duplicate runs.
 """
 
 from dataclasses import replace
@@ -19,10 +19,11 @@ _CANDIDATES = 2
 
 
 def assign(job: Job, record: Record, roster: Roster, me: str, *, since: datetime, now: datetime) -> Record:
-    """Return the record with this member among the candidates, if it belongs there.
+    """Return the record with this member added to the candidates, if it ranks high enough.
 
-    The schedule in force stays for as long as a candidate has it, so a deploy that is aborted changes nothing. A member
-    with another schedule proposes it, and adopts it when no candidate is left. Its runs then count from the proposal.
+    The current schedule stays in effect as long as a candidate uses it, so an aborted deploy changes nothing. A member
+    with a different schedule records it as a proposal, and adopts it when no candidate is left. The new schedule then
+    applies from the time of the proposal.
     """
     schedule, proposal = str(job.schedule), record.proposal
     others = [key for key in record.candidates if key != me and key in roster.members]
@@ -44,11 +45,11 @@ def assign(job: Job, record: Record, roster: Roster, me: str, *, since: datetime
 
 
 def withdraw(record: Record, me: str) -> Record:
-    """Return the record without a member that no longer has the job."""
+    """Return the record without a member that has removed the job."""
     proposal = None if record.proposal and record.proposal.member == me else record.proposal
     return replace(record, candidates=tuple(key for key in record.candidates if key != me), proposal=proposal)
 
 
 def assignee(record: Record) -> str | None:
-    """Return who runs the job. After a failure it is the other candidate, in case the instance is at fault."""
+    """Return the member that runs the job. After a failure this is the other candidate, in case the host is faulty."""
     return min(record.candidates, key=lambda key: key == record.failed_on, default=None)

@@ -1,4 +1,4 @@
-"""What happens under a job's lock: record the attempt, call the function, and record the outcome."""
+"""The steps under a job's lock: record the attempt, call the job's function, and record the outcome."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,7 +25,7 @@ class Attempter:
     """The work of one term of a job's lock.
 
     Args:
-        may_begin: says whether to begin the attempt that is due. Otherwise only a crash is recorded.
+        may_begin: returns whether the attempt that is due may start. If not, only an earlier crash is recorded.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Attempter:
         self._retry = Retry(settings, "record", persistent=True, reached=True)
 
     async def run(self) -> None:
-        """Make the attempt. Cancelling this cancels nothing, so that even a shutdown records the outcome."""
+        """Make the attempt. It is shielded from cancellation, so that even a shutdown records the outcome."""
         task = spawn(self._run())
         await join(task)
         task.result()
@@ -65,14 +65,14 @@ class Attempter:
             pass  # the next holder finds the attempt unfinished, and repeats it
 
     async def _begin(self) -> Version | None:
-        """Record the attempt that is due, if there still is one."""
+        """Record the start of the attempt that is due. Return None if no attempt is due any more."""
         term = self._term
         while not term.stopping:
             record, text = version = await self._view.read()
             if attempt := record.running:
                 if attempt.token == term.granted.token:  # our own write, whose reply was lost
                     return version
-                await term.renew()  # it may be we who have lost the lock
+                await term.renew()  # check that it isn't this instance that has lost the lock
                 error = LeaseLost(f"{attempt.identity} died or lost the lock during the run", name=term.name)
                 await self._end(attempt, Result("crashed", None, error))
                 continue
@@ -87,12 +87,12 @@ class Attempter:
         return None
 
     async def _end(self, attempt: Attempt, result: Result) -> None:
-        """Record how an attempt has ended, unless somebody else has."""
+        """Record the outcome of an attempt, unless another instance has already recorded one."""
         ended = None
 
         async def write() -> None:
             nonlocal ended
-            version = self._view.latest  # usually current, which saves a read
+            version = self._view.latest  # this copy is usually up to date, which saves a read
             if version is None or not is_ours(version.record):
                 version = await self._view.read()
             while is_ours(version.record):
@@ -115,7 +115,8 @@ class Attempter:
             try:
                 return await requests()
             except StoreError as error:
-                if self._term.overran and self._is_shutting_down():  # a full Redis renews locks, but takes no record
+                # A Redis that is out of memory renews locks but rejects records, so retrying would never end.
+                if self._term.overran and self._is_shutting_down():
                     raise
                 await asyncio.sleep(min(self._retry.failed(error), timing.renewal_pause(self._settings.ttl)))
 

@@ -1,4 +1,4 @@
-"""One call of a job's function, as work of a term."""
+"""Calling a job's function as part of a term's work."""
 
 import asyncio
 import inspect
@@ -15,7 +15,7 @@ from aioelect.scheduler._job import Job, Run
 
 
 class Result(NamedTuple):
-    """How an attempt has ended."""
+    """The outcome of an attempt."""
 
     outcome: Outcome
     duration: float | None
@@ -41,7 +41,7 @@ async def call_job(job: Job, run: Run, term: LockTerm, is_shutting_down: Callabl
     duration = clock.now() - began
     if timed_out:
         return Result("timed out", duration, TimeoutError(f"the job took longer than {job.timeout:g} s"))
-    if term.error:  # of a task that the job has started
+    if term.error:  # raised by a task that the job started with `start_soon()`
         return Result("failed", duration, term.error)
     if call.returned:
         return Result("succeeded", duration, None)
@@ -51,7 +51,10 @@ async def call_job(job: Job, run: Run, term: LockTerm, is_shutting_down: Callabl
 
 
 class _Call:
-    """Notes how a function has ended. Its task can't tell, since that may be cancelled while a thread finishes."""
+    """Records whether a function returned or raised.
+
+    The state of its task can't be used for that, because the task may be cancelled while its thread runs to completion.
+    """
 
     def __init__(self, function: Callable[[], object]) -> None:
         self.returned = False
@@ -65,7 +68,7 @@ class _Call:
             if inspect.isawaitable(result):  # a lambda may return a coroutine, too
                 await result
             self.returned = True
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - recorded and logged; the other jobs go on
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - recorded and logged by the caller
             self.error = error
 
     def _run_sync(self) -> object:

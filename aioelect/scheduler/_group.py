@@ -1,4 +1,4 @@
-"""`Group`: what one instance knows about the other instances of its scheduler."""
+"""`Group`: one instance's view of the other instances of its scheduler."""
 
 from collections.abc import Callable, Collection, Iterable
 
@@ -16,10 +16,10 @@ def group_name(scheduler: str) -> str:
 
 
 class Group:
-    """Follows the roster, and tells the other members when this one gives up a job.
+    """Tracks the roster, and notifies the other members when this instance gives up a job.
 
     Args:
-        on_members: called when a member has joined, left or been proven.
+        on_members: called when a member has joined, has left or has completed its probation.
         on_vacancies: called with the jobs that members have given up, or with None if they were too many to list.
     """
 
@@ -42,16 +42,19 @@ class Group:
         self._announcing: set[str] = set()
 
     async def wait_until_member(self) -> None:
-        """Wait while we are not in the group, since the others would undo each claim that we make to a job."""
+        """Wait until this instance is in the group. Until then, the other members would undo its claims to jobs."""
         await self._updated.wait_until(lambda: self.me in self.roster.members and self.membership.has_slot)
 
     def announce_vacancy(self, job: str) -> None:
-        """Wake the members that stand by for a job, since they may be counting on us."""
+        """Notify the standby members that this instance has given up a job, so that one of them can replace it."""
         self._to_announce.add(job)
         self.membership.refresh()
 
     async def roster_for(self, keys: Iterable[str]) -> Roster:
-        """Return a roster that is recent enough to judge these members. An unknown one may just have joined."""
+        """Return a roster that is recent enough to tell whether these members are alive.
+
+        An unknown member may have joined just now, so the roster is read again in that case.
+        """
         if unknown := set(keys) - self.roster.members.keys() - self._absent:
             current = (await self.membership.read()).members
             self._absent |= unknown - current.keys()

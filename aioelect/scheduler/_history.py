@@ -1,4 +1,4 @@
-"""A job's finished runs, as one line of JSON each, newest first. The text is parsed only when somebody asks for it."""
+"""A job's finished runs, newest first, as one line of JSON each. The text is parsed only on demand."""
 
 import json
 from dataclasses import dataclass
@@ -11,16 +11,17 @@ _LENGTH = 20
 
 @dataclass(frozen=True, slots=True)
 class FinishedRun:
-    """How a run of a job went. Times are in UTC.
+    """The result of a finished run of a job. Times are in UTC.
 
     Attributes:
         due: when the run was due.
-        started: when its last attempt began. For a missed run, when it was found to be too late.
-        duration: the seconds that this attempt took, or None if that isn't known, as after a crash.
+        started: when the last attempt started. For a missed run, it is when the run was found to be too late.
+        duration: how many seconds the last attempt took. It is None if that is unknown, for example after a crash.
         outcome: "succeeded", "failed", "timed out", "crashed", "cancelled" or "missed".
-        error: the type and text of the exception, or what else went wrong; at most 300 characters.
+        error: the type and message of the exception, or another description of the failure. It is truncated to 300
+            characters.
         attempts: how many attempts the run had.
-        identity: the instance that made the last one.
+        identity: the identity of the instance that made the last attempt.
     """
 
     due: datetime
@@ -33,7 +34,7 @@ class FinishedRun:
 
 
 def prepend(history: str, run: FinishedRun) -> str:
-    """Return the history with another run, and without the oldest if it is full."""
+    """Return the history with a run added. The oldest run is dropped if the history is full."""
     duration = None if run.duration is None else round(run.duration, 3)
     row = run.due.isoformat(), run.started.isoformat(), duration, run.outcome, run.error, run.attempts, run.identity
     return "\n".join([json.dumps(row, separators=(",", ":")), *history.splitlines()[: _LENGTH - 1]])

@@ -26,13 +26,15 @@ class Instance:
         self._settings = settings
         self._indexer = Poller(Retry(settings, "record", persistent=True, reached=True))
         self._group = Group(settings, on_members=self._on_members, on_vacancies=self._on_vacancies)
-        # A store that lacks a job's record may have lost the index, too.
+        # If a job's record is missing, the store may have lost its data, so the index is checked too.
         self._shared = Shared(
             settings, Records(settings, "Scheduler"), self._group, Slots(concurrency), state, self._indexer.wake
         )
         self._workers = {job.name: Worker(job, self._shared) for job in jobs}
-        self._running: dict[Worker, None] = {}  # in order; includes those of removed jobs, until they have ended
-        self._context = contextvars.copy_context()  # a job that a web request adds must not inherit from that request
+        # An ordered set. It includes the workers of removed jobs until they have ended.
+        self._running: dict[Worker, None] = {}
+        # A job that is added during a web request must not inherit that request's context variables.
+        self._context = contextvars.copy_context()
         self._started = self._stopped = False
 
     def put(self, job: Job) -> None:
@@ -54,7 +56,7 @@ class Instance:
         return [term for worker in self._running.copy() if (term := worker.term)]
 
     def store_error(self) -> StoreError | None:
-        """Return why the last request of the membership failed, if it did."""
+        """Return the error of the last membership request, or None if it succeeded."""
         return self._group.membership.error
 
     def drain(self) -> None:

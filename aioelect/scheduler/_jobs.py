@@ -1,4 +1,4 @@
-"""`Jobs`: job definitions that need no store, so that any module can declare them."""
+"""`Jobs`: job definitions that are independent of a store, so that any module can declare them."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -22,7 +22,7 @@ class JobRegistry:
 
     @property
     def job_names(self) -> frozenset[str]:
-        """The names of the jobs that this object has. Other instances may have different ones."""
+        """The names of the jobs that were added to this object. Other instances may define different jobs."""
         return frozenset(self._jobs)
 
     def job(
@@ -37,12 +37,12 @@ class JobRegistry:
         jitter: Duration = 0.0,
         misfire_grace: Duration | None = None,
     ) -> Callable[[F], F]:
-        """Return a decorator that adds a function as a job, and leaves it unchanged. See `add()` for the arguments.
+        """Return a decorator that adds a function as a job and returns it unchanged. See `add()` for the arguments.
 
         Raises:
             ConfigurationError: an argument is invalid, or the name is already in use.
         """
-        as_schedule(schedule)  # a bare `@jobs.job` would otherwise add nothing, silently
+        as_schedule(schedule)  # otherwise `@jobs.job` without parentheses would silently add nothing
 
         def decorate(function: F) -> F:
             if name is not None:
@@ -75,32 +75,41 @@ class JobRegistry:
         jitter: Duration = 0.0,
         misfire_grace: Duration | None = None,
     ) -> None:
-        """Add a job, or replace the job that has this `name`. Durations are seconds or timedelta.
+        """Add a job, or replace the job that has this `name`. Durations are given in seconds or as a timedelta.
 
-        On a running scheduler, this takes effect at once, and only on this instance. A run in progress finishes with
-        the old function. A changed schedule comes into force when no instance has the old one any more.
+        On a running scheduler, the change takes effect immediately, but only on this instance. A run in progress
+        finishes with the old function. A changed schedule comes into effect when no instance uses the old schedule any
+        more.
 
         Args:
-            function: takes no argument, or a `Run` in a parameter that is named `run` or annotated as `Run`. If it
-                isn't async, it runs in a thread.
-            schedule: seconds, a timedelta, `Interval`, `Daily` or `Cron`. A new job waits for its next time.
-            name: what the job is recorded under, without a colon. Default: the function's name, which must be unused.
-            retries: how many more attempts a run gets if it raises or times out, counted across instances.
-            retry_pause: the pause before the first retry. It doubles with each one, up to 64 times its length.
-            timeout: when to cancel an attempt. A thread keeps the lock until it ends, and sees `run.term.stopping`.
-            missed: if several runs are overdue, whether to skip all but the latest, or to catch up on each in order.
-            jitter: start each scheduled run later by a fixed part of this time, which is derived from the names.
-            misfire_grace: a scheduled run that can't start within this time, counted after its jitter, is recorded as
-                "missed" instead. Retries, repeats after a crash and requested runs are exempt. Default: no limit.
+            function: the function to run. It takes either no arguments, or a `Run` in a parameter that is named `run`
+                or annotated as `Run`. A synchronous function runs in a thread.
+            schedule: an interval in seconds or as a timedelta, or an `Interval`, `Daily` or `Cron` object. A new job
+                first runs at its next scheduled time.
+            name: the name under which the job is stored. It must not contain a colon. Default: the function's name, in
+                which case an existing job is not replaced and a duplicate is an error.
+            retries: how often a run is retried if it raises an exception or times out, counted across all instances.
+            retry_pause: the delay before the first retry. It doubles with each further retry, up to 64 times this
+                value.
+            timeout: the time after which an attempt is cancelled. A thread can't be cancelled, so it keeps the job's
+                lock until it returns, and should check `run.term.stopping`. Default: no limit.
+            missed: what to do if several runs are overdue. "skip" runs only the latest, and "catch_up" runs all of them
+                in order.
+            jitter: the maximum delay of each scheduled run. The actual delay is derived from the names of the scheduler
+                and the job, so it is the same for every run and on every instance.
+            misfire_grace: how late a scheduled run may start, counted after its jitter. A later run is not executed,
+                and is recorded as "missed". This doesn't apply to retries, to repeats after a crash or to requested
+                runs. Default: no limit.
 
         Raises:
             ConfigurationError: an argument is invalid.
-            UsageError: a scheduler has already included this `Jobs`, or this is not the running scheduler's event loop.
+            UsageError: this `Jobs` collection has already been added to a scheduler, or the scheduler is running in a
+                different event loop.
         """
         wants_run = takes_run(function)
         if name is None:
             if not inspect.isroutine(function) or function.__name__ == "<lambda>":
-                raise validation.invalid_argument("name", name, f"a name, since {function!r} has none")
+                raise validation.invalid_argument("name", name, f"an explicit name, because {function!r} has none")
             name = function.__name__
             self._check_unused(name)
         if missed not in ("skip", "catch_up"):
@@ -191,7 +200,7 @@ def check_collections(jobs: object) -> list[Jobs]:
 
 
 def check_job_name(name: str) -> str:
-    """Return a job's name. A colon would make it ambiguous, since it follows the scheduler's name and a colon."""
+    """Validate a job's name. A colon is not allowed, because it separates the scheduler's name from the job's."""
     if ":" in validation.name("name", name):
         raise validation.invalid_argument("name", name, "a job's name without a colon")
     return name

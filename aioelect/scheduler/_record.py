@@ -1,4 +1,4 @@
-"""What the store knows about a job: one JSON record, changed only by compare-and-set. Its times are in UTC."""
+"""The stored state of a job: one JSON record, which is changed only by compare-and-set. All times are in UTC."""
 
 import json
 from dataclasses import MISSING, dataclass, field, fields
@@ -13,7 +13,7 @@ from aioelect.scheduler._jobs import check_job_name
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Part:
-    unknown: dict[str, object] = field(default_factory=dict)  # the fields of other versions, which are kept
+    unknown: dict[str, object] = field(default_factory=dict)  # fields written by other versions, which are preserved
 
 
 T = TypeVar("T", bound=_Part)
@@ -27,18 +27,18 @@ class Attempt(_Part):
     started: datetime
     identity: str
     token: int | None
-    run_id: str = ""  # the same in all attempts of a run; a due time can be repeated on request
+    run_id: str = ""  # identifies the run across attempts, since a due time can be repeated on request
     number: int = 1
     failures: int = 0
     crashes: int = 0
     retry_at: datetime | None = None  # set when the attempt has ended
-    error: str | None = None  # of the latest attempt that had one
+    error: str | None = None  # the error of the latest attempt that had one
     cancelled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal(_Part):
-    """A schedule that waits to come into force, and the first member that has had it."""
+    """A schedule that is waiting to come into effect, and the first member that proposed it."""
 
     schedule: str
     since: datetime
@@ -51,7 +51,7 @@ class Record(_Part):
 
     created: datetime
     cursor: datetime  # scheduled runs up to this time have begun, or were skipped
-    schedule: str  # the one in force
+    schedule: str  # the schedule that is in effect
     next_due: datetime
     jitter: float = 0.0
     paused: bool = False
@@ -60,10 +60,11 @@ class Record(_Part):
     attempt: Attempt | None = None
     history: str = ""
     last_success: datetime | None = None
-    candidates: tuple[str, ...] = ()  # the two members that follow the job, in order of rank
+    candidates: tuple[str, ...] = ()  # the assignee and the backup, in order of rank
     failed_on: str | None = None  # the member that made the latest failed attempt
     proposal: Proposal | None = None
-    covered: tuple[datetime, ...] = ()  # due times that were run since the proposal, which must not catch up on them
+    # Due times that have run since the proposal was made, so that the new schedule doesn't repeat them.
+    covered: tuple[datetime, ...] = ()
     generation: str | None = None  # changes with each `forget()`
 
     @property
@@ -73,7 +74,7 @@ class Record(_Part):
 
     @property
     def next_start(self) -> datetime:
-        """When the next attempt should start: a retry, a requested run, or else the scheduled one."""
+        """When the next attempt should start. A retry comes first, then a requested run, and then the scheduled run."""
         retry_at = self.attempt.retry_at if self.attempt else None
         requested = self.requested or min(self.repeats, default=None)
         return retry_at or requested or self.next_due + timedelta(seconds=self.jitter)
@@ -81,7 +82,7 @@ class Record(_Part):
 
 @dataclass(frozen=True, slots=True)
 class Forgotten(_Part):
-    """What `forget()` leaves. Unlike a missing record, it must not be restored from memory."""
+    """The tombstone that `forget()` writes. Unlike a missing record, it must not be restored from a copy."""
 
     forgotten: str
 
@@ -92,7 +93,7 @@ def record_name(scheduler: str, job: str) -> str:
 
 
 def encode(record: Record | Forgotten) -> str:
-    """Return a record as the store keeps it."""
+    """Serialize a record for the store."""
     return json.dumps(record, default=_dump, separators=(",", ":"))
 
 

@@ -1,4 +1,4 @@
-"""`Scheduler`: the public class. Read `_assignment.py`, `_worker.py` and `_attempt.py` to see how a job gets run."""
+"""The public `Scheduler` class. `_assignment.py`, `_worker.py` and `_attempt.py` show how a job is run."""
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -20,23 +20,27 @@ from aioelect.scheduler._record import record_name
 
 
 class Scheduler(JobRegistry, Service):
-    """Runs jobs on their schedules, each run on one instance of your service.
+    """Runs jobs on a schedule. Each run is executed by one instance of your service.
 
-    The jobs are spread over the instances that have them by rendezvous hashing (Thaler and Ravishankar, 1998), so the
-    cost of a run doesn't depend on the number of instances. Each job has its own lock and record in the store, and
-    never overlaps itself. A run happens at least once: it is repeated if a crash, a lost lock or a shutdown ends it.
+    Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998), so
+    the number of store requests per run doesn't depend on the number of instances. Each job has its own lock and its
+    own record in the store, and two runs of the same job never overlap. Execution is at least once: a run is repeated
+    if it is interrupted by a crash, a lost lock or a shutdown.
 
     `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from any process,
-    even one without the jobs. They raise `StoreError` if the store doesn't answer or rejects the request. After that,
-    or after a cancellation, a change may still take effect. Durations are seconds or timedelta.
+    even one that doesn't define the jobs. They raise `StoreError` if the store doesn't respond or rejects the request.
+    After such an error, or after a cancellation, the change may still take effect. Durations are given in seconds or as
+    a timedelta.
 
     Args:
-        store: a URL, a Redis client, or a store that keeps records.
-        name: instances with the same name share their jobs.
+        store: a URL, a Redis client, or a store that supports records.
+        name: the name of the scheduler. Instances that use the same name share their jobs.
         jobs: collections of jobs to include. You can also use `job()` and `add()` on the scheduler itself.
         state: any object, such as your connection pools. Jobs receive it as `run.state`.
-        concurrency: how many runs this instance has in progress at most. The rest wait in order of their due time.
-        ttl: after a crash, the instance's jobs resume elsewhere within about this time. A job may take much longer.
+        concurrency: the maximum number of concurrent runs on this instance. Further runs wait in order of their due
+            time.
+        ttl: the approximate time within which the jobs of a crashed instance resume on other instances. It doesn't
+            limit how long a run may take.
         shutdown_timeout: the grace period for running jobs when the scheduler stops. Default: 8 s, or the ttl if that
             is shorter.
         identity, prefix, tokens, listeners: as for `FencedLock`.
@@ -94,11 +98,11 @@ class Scheduler(JobRegistry, Service):
         return f"<Scheduler {self._settings.name!r} jobs={len(self._jobs)}>"
 
     async def remove(self, name: str) -> None:
-        """Remove a job from this instance. It passes to another instance that still has it, if there is one.
+        """Remove a job from this instance. If another instance still defines the job, that instance takes it over.
 
-        A run in progress gets `shutdown_timeout` to finish, is then cancelled, and is awaited. A job may also remove
-        itself, and its run then continues. The job stays in `status()` until you call `forget()`. If this call is
-        cancelled, the job is removed all the same.
+        A run in progress has `shutdown_timeout` to finish, and is then cancelled and awaited. A job may also remove
+        itself, in which case its current run continues. The job stays in `status()` until you call `forget()`. The job
+        is removed even if this call is cancelled.
 
         Raises:
             ConfigurationError: this instance has no such job.
@@ -111,9 +115,10 @@ class Scheduler(JobRegistry, Service):
             await instance.remove(name)
 
     async def run(self) -> None:
-        """Run the jobs until `stop()`. Their errors are logged and recorded, not raised.
+        """Run the jobs until `stop()` is called. Exceptions in jobs are logged and recorded, but not raised.
 
-        Cancelling this cancels running jobs at once. The cancellation is raised after their locks have been released.
+        Cancelling this call cancels the running jobs immediately. The cancellation is raised after their locks have
+        been released.
 
         Raises:
             StoreRejected: the first request failed permanently, for example because of bad credentials.
@@ -125,9 +130,9 @@ class Scheduler(JobRegistry, Service):
     async def running(self) -> AsyncIterator[Self]:
         """Run the jobs in the background during an `async with` block.
 
-        Entering never waits. Leaving gives running jobs `shutdown_timeout` to finish, cancels them, and waits for them.
-        A cancellation skips the first of these steps. If the first request fails permanently, your application
-        continues without its jobs; the log and `health()` say why.
+        Entering the block doesn't wait for the store. On exit, the running jobs have `shutdown_timeout` to finish, and
+        are then cancelled and awaited. If the block itself is cancelled, there is no grace period. If the store rejects
+        the first request, your application continues without its jobs. The log and `health()` report the reason.
         """
         instance = self._new_instance()
         self._start(instance, instance.run)
@@ -135,7 +140,7 @@ class Scheduler(JobRegistry, Service):
             yield self
 
     async def status(self) -> dict[str, JobStatus]:
-        """Read the state of all jobs from the store, by name."""
+        """Read the status of all jobs from the store, and return it by job name."""
         return await self._control.status()
 
     async def history(self, name: str) -> list[FinishedRun]:
@@ -147,14 +152,15 @@ class Scheduler(JobRegistry, Service):
         return await self._control.history(name)
 
     async def request_run(self, name: str, *, due: datetime | None = None) -> None:
-        """Ask for an extra run, without waiting for it. It starts now, after the current run, or after `resume()`.
+        """Request an extra run of a job, and return without waiting for it.
 
-        Equal requests before that run begins count as one. The schedule is not affected.
+        The run starts immediately, unless it has to wait for the current run or for `resume()`. Identical requests that
+        are made before the run starts result in a single run. The schedule is not affected.
 
         Args:
             name: the job's name.
-            due: what the job receives as `run.due`, to repeat an earlier run: a past datetime with a time zone.
-                Default: now.
+            due: the value that the job receives as `run.due`. Pass a timezone-aware datetime in the past to repeat an
+                earlier run. Default: the current time.
 
         Raises:
             ConfigurationError: there is no such job, `due` is invalid, or 100 requested runs are already waiting.
@@ -162,9 +168,10 @@ class Scheduler(JobRegistry, Service):
         await self._control.request_run(name, due)
 
     async def pause(self, name: str) -> None:
-        """Start no more attempts of a job on any instance, until `resume()`. A run in progress is not affected.
+        """Pause a job on all instances until `resume()` is called. A run in progress is not affected.
 
-        The pause is kept in the store, so it survives restarts and deploys. It is safe to repeat.
+        No new run or retry starts while the job is paused. The pause is saved in the store, so it survives restarts and
+        deploys. This method is idempotent.
 
         Raises:
             ConfigurationError: there is no such job.
@@ -172,7 +179,9 @@ class Scheduler(JobRegistry, Service):
         await self._control.set_paused(name, paused=True)
 
     async def resume(self, name: str) -> None:
-        """End a pause. Runs that fell due meanwhile follow the job's `missed` policy. It is safe to repeat.
+        """Resume a paused job. This method is idempotent.
+
+        Runs that became due during the pause are handled according to the job's `missed` policy.
 
         Raises:
             ConfigurationError: there is no such job.
@@ -180,17 +189,18 @@ class Scheduler(JobRegistry, Service):
         await self._control.set_paused(name, paused=False)
 
     async def cancel(self, name: str, *, timeout: Duration = 30.0) -> FinishedRun | None:
-        """Cancel a job's current run on whichever instance has it, and wait for its cleanup. It is not retried.
+        """Cancel a job's current run on whichever instance is executing it, and wait for its cleanup.
 
-        This also ends a run that is waiting for a retry. It never affects a later run; call `pause()` first to prevent
-        those.
+        The run is not retried. A run that is waiting for a retry is cancelled too. Later runs are never affected, so
+        call `pause()` first if you want to prevent them.
 
         Args:
             name: the job's name.
             timeout: how long to wait for the run to end.
 
         Returns:
-            The run, or None if there was none. Its outcome is "cancelled", unless it finished by itself first.
+            The finished run, or None if no run was in progress. Its outcome is "cancelled", unless it finished before
+            the cancellation reached it.
 
         Raises:
             ConfigurationError: there is no such job.
@@ -199,14 +209,15 @@ class Scheduler(JobRegistry, Service):
         return await self._control.cancel(name, validation.seconds("timeout", timeout))
 
     async def forget(self, name: str) -> None:
-        """Delete a job's state: its history, its pause and its overdue runs. It is safe to repeat.
+        """Delete a job's stored state: its history, its pause and its overdue runs. This method is idempotent.
 
-        The job leaves `status()`. If an instance still has it, or gets it again later, it starts as a new job.
+        The job disappears from `status()`. If an instance still defines the job, or defines it again later, it starts
+        as a new job.
         """
         await self._control.forget(name)
 
     def _put(self, job: Job) -> None:
-        record_name(self._settings.name, job.name)  # both names together must be short enough
+        record_name(self._settings.name, job.name)  # checks that the combined name is not too long
         if instance := self._running_instance():
             instance.put(job)
         super()._put(job)

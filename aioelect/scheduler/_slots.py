@@ -1,4 +1,4 @@
-"""The limit on the runs of one instance."""
+"""The limit on the concurrent runs of one instance."""
 
 import asyncio
 import heapq

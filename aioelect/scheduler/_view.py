@@ -1,4 +1,4 @@
-"""`View`: one instance's copy of a job's record, and its part in keeping that record up to date."""
+"""`View`: one instance's copy of a job's record, and the updates that this instance makes to the record."""
 
 import logging
 import math
@@ -20,14 +20,14 @@ from aioelect.scheduler._schedules import utc_now
 
 
 class Version(NamedTuple):
-    """A record, and its text in the store for compare-and-set."""
+    """A record together with its stored text, which is needed for compare-and-set."""
 
     record: Record
     text: str
 
 
 class View:
-    """Reads and writes the record that has the name in `settings`.
+    """Reads and writes the record of one job. `settings.name` is the name of the record.
 
     Args:
         on_missing: called when the record has to be created or restored.
@@ -51,63 +51,63 @@ class View:
         self._records = records
         self._group = group
         self._on_missing = on_missing
-        self._since = utc_now()  # from when our schedule counts if it comes into force
+        self._since = utc_now()  # the time from which our schedule applies, if it comes into effect
         self._reported: JobScheduled | None = None
 
     @property
     def is_candidate(self) -> bool:
-        """Whether this instance follows the job."""
+        """Whether this instance is the job's assignee or its backup."""
         return self.latest is not None and self._group.me in self.latest.record.candidates
 
     def replace_job(self, job: Job) -> None:
-        """Use another definition from now on."""
+        """Use a new definition of the job from now on."""
         if str(job.schedule) != str(self.job.schedule):
             self._since = utc_now()
         self.job = job
 
     def seconds_until_due(self, record: Record) -> float:
-        """Return how long this instance has no reason to take the job's lock."""
+        """Return the seconds until this instance should acquire the job's lock."""
         if self._group.me not in record.candidates or record.schedule != str(self.job.schedule):
             return math.inf
         lag = 0.0 if _assignment.assignee(record) == self._group.me else self._settings.ttl
         return _rules.seconds_until_due(record, utc_now(), lag)
 
     def is_outdated(self) -> bool:
-        """Return whether the current roster calls for a change to the record as we last saw it."""
+        """Return whether the current roster requires a change to our latest copy of the record."""
         return self.latest is not None and self._assign(self.latest.record, self._group.roster) != self.latest.record
 
     async def read(self) -> Version:
-        """Return the record. Create or restore it if it is missing, and enter or withdraw this instance."""
+        """Read the record. Create or restore it if it is missing, and update this instance's candidacy."""
         name = self._settings.name
         while True:
             text = await self._records.read(name)
             stored = self.latest.record if self.latest and text == self.latest.text else decode(name, text)
             record = self._complete(stored)
             if self.latest and self.latest.record.schedule == str(self.job.schedule) != record.schedule:
-                self._since = utc_now()  # our schedule was in force until now
+                self._since = utc_now()  # our schedule was in effect until now
             members = [*record.candidates, *([record.proposal.member] if record.proposal else [])]
             record = self._assign(record, await self._group.roster_for(members))
             if text is not None and record == stored:
                 return self._remember(Version(record, text))
-            if self.removed and not isinstance(stored, Record):  # don't bring a forgotten job back
+            if self.removed and not isinstance(stored, Record):  # a forgotten job must not be recreated
                 return Version(record, "")
             if written := await self.write(record, expected=text):
                 return written
 
     async def write(self, record: Record, *, expected: str | None) -> Version | None:
-        """Replace a version of the record. Return None if it has changed since."""
+        """Write the record if its stored text is `expected`. Return None if it has changed in the meantime."""
         text = encode(record)
         if await self._records.write(self._settings.name, text, expected=expected):
             return self._remember(Version(record, text))
         return None
 
     def report_unreadable(self) -> None:
-        """Report a next run without the record, so that monitoring sees the job become overdue."""
+        """Report an estimated next run if the record can't be read, so that monitoring sees the job become overdue."""
         if self.latest is None:
             self._report(_rules.create(self.job, self._since, None))
 
     def report_unscheduled(self) -> None:
-        """Report that this instance no longer follows the job."""
+        """Report that this instance is no longer a candidate for the job."""
         if self._reported:
             self._reported = None
             self._settings.emit(JobUnscheduled(self._settings.name, "job", self.scheduler, self.job.name))
@@ -115,7 +115,8 @@ class View:
     def _complete(self, stored: Record | Forgotten | None) -> Record:
         if not isinstance(stored, Record):
             self._on_missing()
-        if self.latest and self.is_candidate and not isinstance(stored, Forgotten):  # only then is our copy current
+        # Only a candidate's copy is up to date.
+        if self.latest and self.is_candidate and not isinstance(stored, Forgotten):
             return _rules.restore(self.job, stored, self.latest.record)
         if isinstance(stored, Record):
             return stored
@@ -146,9 +147,9 @@ class View:
         name, ours, now = self._settings.name, str(self.job.schedule), utc_now()
         if problem := _rules.clock_problem(record, now):
             logger.warning("%s: %s", name, problem)
-        already_said = previous and previous.schedule == record.schedule and previous.proposal
-        if record.schedule != ours and not (self.removed or already_said):
-            message = "%s: this instance has the schedule %r, but %r stays in force while another instance has it"
+        already_logged = previous and previous.schedule == record.schedule and previous.proposal
+        if record.schedule != ours and not (self.removed or already_logged):
+            message = "%s: this instance has the schedule %r, but %r stays in effect while another instance uses it"
             log_throttled(self._settings.traffic, "schedules", logging.WARNING, message, name, ours, record.schedule)
 
     def _report(self, record: Record) -> None:
