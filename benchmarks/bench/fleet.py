@@ -124,7 +124,7 @@ def _simulate_deploy(count: int, jobs: int) -> tuple[float, float, float]:
         for number in range(count):
             cluster.start(f"old-{number}")
             await asyncio.sleep(interval / count)
-        await asyncio.sleep(_TTL)
+        await asyncio.sleep(2 * _TTL)  # the jobs are rebalanced when the instances' probation ends
         delays.clear()
         before = server.requests
         await asyncio.sleep(_TTL)

@@ -24,8 +24,8 @@ def scheduler(quick: bool) -> Rows:
     Their runs are spread over 10 s, and then all are idle for 5 s. Aim: they start within 50 ms of their time (p99),
     and an idle instance takes under 2% of a core.
     """
-    jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 3, 5)
-    first = time.time() + start_up
+    jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 1.5 * TTL, 5)
+    first = time.time() + start_up  # after the rebalancing at the end of the instances' probation
     times = [first + 0.05 * n for n in range(jobs)]
     with Server() as server:
         results = in_processes(*[partial(_instance, server.port, times, idle)] * 3)
@@ -55,9 +55,9 @@ def many_jobs(quick: bool) -> Rows:
     """10,000 jobs that are due together.
 
     3 instances have all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do nothing, and
-    are due 40 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
+    are due 50 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
     """
-    count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 40, 60, TTL)
+    count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 50, 60, TTL)
     requests = RawValue(c_longlong)
     runs, delays = RawArray(c_int, count), RawArray(c_double, count)
     finished = multiprocessing.Event()
@@ -89,8 +89,10 @@ def many_jobs(quick: bool) -> Rows:
             at_start = requests.value
         while not all(runs) and time.time() < due + limit:
             time.sleep(0.2)
-        time.sleep(1)  # the last runs are still being recorded
-        after_runs = requests.value
+        after_runs = 0
+        while requests.value - after_runs > 50:  # the last runs are still being recorded and read
+            after_runs = requests.value
+            time.sleep(1)
         time.sleep(idle)
         idle_rate = (requests.value - after_runs) / idle
         finished.set()
