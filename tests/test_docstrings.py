@@ -1,4 +1,7 @@
-"""The examples in docstrings run. They may use `await`, `asyncio`, a client called `redis`, and all of `aioelect`."""
+"""Runs the examples in docstrings.
+
+An example may use top-level `await`, `asyncio`, a client named `redis`, and every name that `aioelect` exports.
+"""
 
 import ast
 import asyncio
@@ -17,7 +20,9 @@ DOCSTRINGS = [found for module in MODULES for found in doctest.DocTestFinder().f
 
 
 @pytest.mark.parametrize("docstring", DOCSTRINGS, ids=lambda docstring: docstring.name)
-def test_example(docstring: doctest.DocTest, server: Server, capsys: pytest.CaptureFixture[str]) -> None:
+def test_docstring_example_prints_the_documented_output(
+    docstring: doctest.DocTest, server: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
     redis = server.client()
     public = {name: getattr(aioelect, name) for name in aioelect.__all__}
     names = public | docstring.globs | {"asyncio": asyncio, "redis": redis}

@@ -1,4 +1,4 @@
-"""Campaigning, leading and stepping down."""
+"""`Elector`: campaigning, leading and stepping down."""
 
 import asyncio
 import sys
@@ -48,8 +48,12 @@ async def fail(*_: object) -> None:
 
 
 @virtual_time
-async def test_run_returns_and_raises(elector: Elector, store: MemoryStore) -> None:
+async def test_run_returns_the_result_of_the_work(elector: Elector) -> None:
     assert await elector.run(lambda _: asyncio.sleep(100, "done")) == "done"
+
+
+@virtual_time
+async def test_run_releases_the_lock_and_raises_the_error_of_the_work(elector: Elector, store: MemoryStore) -> None:
     with pytest.raises(KeyError):
         await elector.run(fail)
     assert not await is_held(store)
@@ -57,7 +61,7 @@ async def test_run_returns_and_raises(elector: Elector, store: MemoryStore) -> N
 
 @pytest.mark.parametrize("end", ["loss", "stale token", "resign"])
 @virtual_time
-async def test_campaigns_again(elector: Elector, faults: Faults, end: str) -> None:
+async def test_elector_campaigns_again_after_a_term_ends_early(elector: Elector, faults: Faults, end: str) -> None:
     async def work(term: Term) -> int:
         with suppress(ExceptionGroup):  # before Python 3.13, this leaves the task marked as cancelled
             async with asyncio.TaskGroup() as group:
@@ -75,7 +79,9 @@ async def test_campaigns_again(elector: Elector, faults: Faults, end: str) -> No
 
 
 @virtual_time
-async def test_swallowing_work_ends_before_the_takeover(elector: Elector, faults: Faults, store: MemoryStore) -> None:
+async def test_work_that_swallows_cancellations_ends_before_another_instance_leads(
+    elector: Elector, faults: Faults, store: MemoryStore
+) -> None:
     working, seen = [], list[events.Event]()
 
     async def work(term: Term) -> None:
@@ -94,17 +100,17 @@ async def test_swallowing_work_ends_before_the_takeover(elector: Elector, faults
     assert isinstance(seen[1], events.Acquired) and seen[1].failover == pytest.approx(15, abs=0.1)
 
 
-@pytest.mark.parametrize(("job", "left_at", "finished"), [(0.5, 1, True), (5, 5, True), (100, 9, False)])
+@pytest.mark.parametrize(("duration", "left_at", "finished"), [(0.5, 1, True), (5, 5, True), (100, 9, False)])
 @pytest.mark.parametrize("as_child", [False, True])
 @virtual_time
-async def test_job_in_hand_may_finish(
-    elector: Elector, as_child: bool, job: float, left_at: float, finished: bool
+async def test_work_in_progress_has_the_shutdown_timeout_to_finish(
+    elector: Elector, as_child: bool, duration: float, left_at: float, finished: bool
 ) -> None:
     done, elapsed = [], stopwatch()
 
     async def work(term: Term) -> None:
         async for _ in term.every(2):
-            await asyncio.sleep(job)
+            await asyncio.sleep(duration)
             done.append(term.is_valid)
 
     async with elector if as_child else elector.running(work):
@@ -117,7 +123,7 @@ async def test_job_in_hand_may_finish(
 
 @pytest.mark.parametrize("leave_after", [1, 100])
 @virtual_time
-async def test_cancellation_skips_the_finish(elector: Elector, leave_after: float) -> None:
+async def test_cancellation_does_not_wait_for_the_shutdown_timeout(elector: Elector, leave_after: float) -> None:
     elapsed = stopwatch()
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(2), elector.running(forever):
@@ -126,7 +132,7 @@ async def test_cancellation_skips_the_finish(elector: Elector, leave_after: floa
 
 
 @virtual_time
-async def test_child_fails_before_the_first_await(elector: Elector) -> None:
+async def test_work_cleans_up_under_the_lock_if_a_task_fails_immediately(elector: Elector) -> None:
     if sys.version_info >= (3, 12):
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     protected = []
@@ -145,7 +151,7 @@ async def test_child_fails_before_the_first_await(elector: Elector) -> None:
 
 
 @virtual_time
-async def test_stop(elector: Elector, store: MemoryStore) -> None:
+async def test_stop_ends_the_campaign_and_prevents_later_ones(elector: Elector, store: MemoryStore) -> None:
     async with FencedLock(store, "a"):
         asyncio.get_running_loop().call_later(1, elector.stop)
         await elector.run(fail)
@@ -156,7 +162,7 @@ async def test_stop(elector: Elector, store: MemoryStore) -> None:
 
 @pytest.mark.parametrize("end", ["stop", "loss", "cancel"])
 @virtual_time
-async def test_work_with_a_yield(elector: Elector, faults: Faults, end: str) -> None:
+async def test_generator_work_runs_its_cleanup_when_the_term_ends(elector: Elector, faults: Faults, end: str) -> None:
     stopped = asyncio.Queue[bool]()
 
     async def work(term: Term) -> AsyncIterator[None]:
@@ -179,7 +185,7 @@ async def test_work_with_a_yield(elector: Elector, faults: Faults, end: str) -> 
 
 @pytest.mark.parametrize("kind", ["elector", "partitions"])
 @virtual_time
-async def test_cancelled_running_lets_the_work_clean_up(elector: Elector, faults: Faults, kind: str) -> None:
+async def test_cancelling_the_running_block_lets_the_work_clean_up(elector: Elector, faults: Faults, kind: str) -> None:
     cleaned_up = []
 
     async def work(_: object) -> AsyncIterator[None]:
@@ -195,7 +201,7 @@ async def test_cancelled_running_lets_the_work_clean_up(elector: Elector, faults
 
 
 @virtual_time
-async def test_cancelled_running_ends_though_a_driver_swallows_it(store: MemoryStore) -> None:
+async def test_cancelled_campaign_ends_even_if_the_token_source_swallows_the_cancellation(store: MemoryStore) -> None:
     async def tokens(_: str) -> int:
         await ignore_cancellation(2)
         return 1
@@ -208,7 +214,7 @@ async def test_cancelled_running_ends_though_a_driver_swallows_it(store: MemoryS
 
 @pytest.mark.parametrize("error", [KeyError, asyncio.CancelledError])
 @virtual_time
-async def test_failing_work_is_retried_slowly(
+async def test_failing_work_is_retried_with_backoff(
     elector: Elector, error: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(_: Term) -> None:
@@ -221,7 +227,9 @@ async def test_failing_work_is_retried_slowly(
 
 
 @virtual_time
-async def test_returning_work_keeps_the_lead(elector: Elector, caplog: pytest.LogCaptureFixture) -> None:
+async def test_background_elector_stays_leader_after_its_work_returns(
+    elector: Elector, caplog: pytest.LogCaptureFixture
+) -> None:
     async with elector.running(lambda _: asyncio.sleep(0)):
         await asyncio.sleep(100)
         assert elector.term and elector.term.token == 1
@@ -229,24 +237,39 @@ async def test_returning_work_keeps_the_lead(elector: Elector, caplog: pytest.Lo
 
 
 @virtual_time
-async def test_misuse(elector: Elector) -> None:
+async def test_iterating_an_elector_that_is_not_running_raises(elector: Elector) -> None:
     with pytest.raises(UsageError, match="async with"):
         aiter(elector)
+
+
+@virtual_time
+async def test_work_must_be_an_async_function(elector: Elector) -> None:
     with pytest.raises(ConfigurationError, match="function itself"):
         await elector.run(forever())  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match="async def"):
         await elector.run(repr)  # type: ignore[arg-type]
+
+
+@virtual_time
+async def test_work_cannot_release_its_own_term(elector: Elector) -> None:
     with pytest.raises(UsageError, match="resign"):
         await elector.run(lambda term: term.release())
+
+
+def test_oversized_metadata_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match="metadata"):
         Elector(MemoryStore(), "a", metadata={"url": "x" * 1024})
+
+
+@virtual_time
+async def test_running_elector_cannot_be_started_again(elector: Elector) -> None:
     async with elector:
         with pytest.raises(UsageError, match="already running"):
             await elector.run(forever)
 
 
 @virtual_time
-async def test_refusal_at_the_start(elector: Elector, faults: Faults) -> None:
+async def test_rejection_of_the_first_request_stops_the_elector(elector: Elector, faults: Faults) -> None:
     faults.fail_next(error=StoreRejected("wrong password"))
     async with elector.running(forever):
         with pytest.raises(StoreRejected):
@@ -255,7 +278,7 @@ async def test_refusal_at_the_start(elector: Elector, faults: Faults) -> None:
 
 
 @virtual_time
-async def test_later_refusals_are_retried(elector: Elector, faults: Faults) -> None:
+async def test_rejections_are_retried_once_a_request_has_succeeded(elector: Elector, faults: Faults) -> None:
     async with elector:
         await elector.wait_elected()
         faults.fail_next(10_000, error=StoreRejected("wrong password"))
@@ -267,7 +290,7 @@ async def test_later_refusals_are_retried(elector: Elector, faults: Faults) -> N
 
 
 @virtual_time
-async def test_overrun_suspends_the_campaign(elector: Elector) -> None:
+async def test_elector_does_not_campaign_until_its_overrunning_work_has_ended(elector: Elector) -> None:
     elapsed = stopwatch()
     async with elector.running(lambda _: ignore_cancellation(100)):
         await asyncio.sleep(1)
@@ -279,12 +302,16 @@ async def test_overrun_suspends_the_campaign(elector: Elector) -> None:
 
 
 @virtual_time
-async def test_lead(elector: Elector, faults: Faults) -> None:
-    elapsed = stopwatch()
+async def test_lead_block_raises_when_the_leadership_is_lost(elector: Elector, faults: Faults) -> None:
     with pytest.raises(LeaseLost):
         async with elector.lead() as term:
             await faults.lose(term)
             await forever()
+
+
+@virtual_time
+async def test_step_down_request_ends_a_lead_block_after_the_shutdown_timeout(elector: Elector) -> None:
+    elapsed = stopwatch()
     async with elector.lead():
         await elector.request_step_down()
         await forever()
@@ -292,7 +319,9 @@ async def test_lead(elector: Elector, faults: Faults) -> None:
 
 
 @virtual_time
-async def test_events(elector: Elector, faults: Faults) -> None:
+async def test_iteration_reports_changes_and_skips_terms_that_a_slow_consumer_missed(
+    elector: Elector, faults: Faults
+) -> None:
     await asyncio.create_task(elector.__aenter__())  # as in an async fixture
     changes, term = aiter(elector), await elector.wait_elected()
     assert {await anext(changes), await anext(changes)} == {TermStarted(term), LeaderChanged(Leader("pod-1", 1))}
@@ -307,7 +336,7 @@ async def test_events(elector: Elector, faults: Faults) -> None:
 
 
 @virtual_time
-async def test_lost_term_ends_before_the_takeover(faults: Faults) -> None:
+async def test_term_ended_event_does_not_wait_for_the_release_of_a_lost_lock(faults: Faults) -> None:
     elapsed = stopwatch()
     async with Elector(faults, "a", ttl=3) as elector:
         async for change in elector:
@@ -316,11 +345,13 @@ async def test_lost_term_ends_before_the_takeover(faults: Faults) -> None:
                 faults.partition()
             elif isinstance(change, TermEnded):
                 break
-        assert elapsed() == 2.6  # after its work, but without the 2 s in which the release gets no answer
+        assert elapsed() == 2.6  # the event waits for the work, but not for the 2 s until the release times out
 
 
 @virtual_time
-async def test_observe(elector: Elector, faults: Faults, store: MemoryStore) -> None:
+async def test_observe_reports_each_leader_and_none_during_an_outage(
+    elector: Elector, faults: Faults, store: MemoryStore
+) -> None:
     leaders, leader = elector.observe(), Leader("pod-2", 1, {"url": "x"})
     assert await anext(leaders) is None
     async with Elector(store, "a", identity="pod-2", metadata={"url": "x"}):
@@ -333,7 +364,7 @@ async def test_observe(elector: Elector, faults: Faults, store: MemoryStore) -> 
 
 
 @virtual_time
-async def test_step_down_ends_one_term(elector: Elector, store: MemoryStore) -> None:
+async def test_step_down_request_ends_only_the_current_term(elector: Elector, store: MemoryStore) -> None:
     outsider = Elector(store, "a")
     assert await outsider.request_step_down() is None
     async with elector:

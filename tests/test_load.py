@@ -15,7 +15,7 @@ from support.virtual import forever, is_held, stopwatch
 
 
 class SerialStore(MemoryStore):
-    """Serves one request at a time, in 20 ms. A request that times out still takes its turn."""
+    """Serves one request at a time, in 20 ms each. A request that times out still occupies the store."""
 
     max_in_flight = 20
 
@@ -43,7 +43,7 @@ class SerialStore(MemoryStore):
         duration = self._free_at - now
         await asyncio.sleep(min(duration, timeout))
         if duration > timeout:
-            raise StoreUnavailable("no answer", reason="timeout")
+            raise StoreUnavailable("no response", reason="timeout")
 
 
 async def use_lock(store: MemoryStore | Faults, name: str, wait: float) -> None:
@@ -88,7 +88,7 @@ async def test_burst_does_not_hold_up_a_campaign() -> None:
 
 
 @virtual_time
-async def test_cancelled_callers_leave_their_place_to_others() -> None:
+async def test_cancelled_callers_do_not_block_later_requests() -> None:
     store = SerialStore()
     for turns in range(30):
         tasks = [asyncio.create_task(use_lock(store, str(number), 60)) for number in range(30)]
@@ -177,23 +177,23 @@ async def test_timeouts_stop_growing_at_ten_seconds() -> None:
 
 
 class SlowRenewals(MemoryStore):
-    """Answers renewals after `latency` seconds, and counts them."""
+    """Responds to renewals after `latency` seconds, and counts them."""
 
     def __init__(self, latency: float) -> None:
         super().__init__()
         self.latency = latency
-        self.sent = self.in_flight = self.most_in_flight = 0
+        self.sent = self.in_flight = self.peak_in_flight = 0
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         self.sent += 1
         self.in_flight += 1
-        self.most_in_flight = max(self.most_in_flight, self.in_flight)
+        self.peak_in_flight = max(self.peak_in_flight, self.in_flight)
         try:
             await asyncio.sleep(min(self.latency, timeout))
         finally:
             self.in_flight -= 1
         if self.latency > timeout:
-            raise StoreUnavailable("no answer", reason="timeout")
+            raise StoreUnavailable("no response", reason="timeout")
         return await super().renew(claim, timeout=timeout)
 
 
@@ -203,7 +203,7 @@ async def test_at_most_two_renewals_are_in_flight() -> None:
     with pytest.raises(LeaseLost):
         async with FencedLock(store, "a"):
             await forever()
-    assert store.most_in_flight == 2
+    assert store.peak_in_flight == 2
 
 
 @virtual_time
@@ -250,7 +250,7 @@ async def test_aclose_waits_for_a_release_in_another_task() -> None:
 
 
 @virtual_time
-async def test_slow_release_that_finds_the_lock_gone_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_slow_release_logs_a_lock_that_was_already_lost(caplog: pytest.LogCaptureFixture) -> None:
     faults = Faults(store := MemoryStore())
     faults.delay(1.5)
     term = await FencedLock(faults, "a").acquire()

@@ -1,4 +1,4 @@
-"""Acquiring and leaving a lock, a lease and a semaphore."""
+"""Acquiring and releasing a `FencedLock`, a `Lease` and a `Semaphore`."""
 
 import asyncio
 import gc
@@ -48,7 +48,7 @@ from support.virtual import forever, is_held, stopwatch
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_bad_argument(argument: str, value: object) -> None:
+def test_invalid_argument_is_named_in_the_error(argument: str, value: object) -> None:
     arguments: dict[str, Any] = {"store": MemoryStore(), "name": "a", argument: value}
     with pytest.raises(ConfigurationError, match=f"^{argument}") as caught:
         FencedLock(**arguments)
@@ -58,7 +58,7 @@ def test_bad_argument(argument: str, value: object) -> None:
 @pytest.mark.parametrize("same_process", [True, False])
 @pytest.mark.parametrize("wait", [0, 40])
 @virtual_time
-async def test_not_acquired(same_process: bool, wait: float) -> None:
+async def test_not_acquired_is_raised_after_the_wait_and_names_the_holder(same_process: bool, wait: float) -> None:
     store, elapsed = MemoryStore(), stopwatch()
     async with FencedLock(store, "a", identity="pod-1"):
         with pytest.raises(NotAcquired, match="pod-1") as caught:
@@ -69,7 +69,7 @@ async def test_not_acquired(same_process: bool, wait: float) -> None:
 
 @pytest.mark.parametrize("wait", [0, 1, 5])
 @virtual_time
-async def test_outage_is_not_contention(wait: float) -> None:
+async def test_outage_raises_store_unavailable_in_every_waiting_task(wait: float) -> None:
     faults = Faults(MemoryStore())
     faults.partition()
     lock = FencedLock(faults, "a", wait=wait)
@@ -78,7 +78,7 @@ async def test_outage_is_not_contention(wait: float) -> None:
 
 
 @virtual_time
-async def test_refusal_is_not_retried() -> None:
+async def test_rejected_request_is_not_retried() -> None:
     faults = Faults(MemoryStore())
     faults.fail_next(error=StoreRejected("wrong password"))
     with pytest.raises(StoreRejected):
@@ -86,14 +86,14 @@ async def test_refusal_is_not_retried() -> None:
 
 
 @virtual_time
-async def test_one_try_survives_a_stale_connection() -> None:
+async def test_try_acquire_retries_once_after_a_connection_error() -> None:
     faults = Faults(MemoryStore())
     faults.fail_next()
     assert await Lease(faults, "a").try_acquire()
 
 
 @virtual_time
-async def test_lost_reply_is_no_refusal() -> None:
+async def test_retry_after_a_lost_reply_gets_the_same_grant() -> None:
     faults = Faults(MemoryStore())
     faults.drop_replies(1)
     async with FencedLock(faults, "a", wait=5) as term:
@@ -101,7 +101,7 @@ async def test_lost_reply_is_no_refusal() -> None:
 
 
 @virtual_time
-async def test_failed_acquisition_is_undone() -> None:
+async def test_failed_acquisition_releases_a_lock_that_it_was_granted() -> None:
     faults = Faults(store := MemoryStore())
     faults.drop_replies(request="acquire")
     with pytest.raises(StoreUnavailable):
@@ -110,7 +110,7 @@ async def test_failed_acquisition_is_undone() -> None:
 
 
 @virtual_time
-async def test_late_grant_starts_no_work() -> None:
+async def test_grant_that_arrives_after_the_deadline_starts_no_work() -> None:
     faults = Faults(MemoryStore())
     faults.delay(0, 0.85)
     with pytest.raises(StoreUnavailable, match="use a longer ttl"):
@@ -118,7 +118,7 @@ async def test_late_grant_starts_no_work() -> None:
 
 
 @virtual_time
-async def test_four_terms_in_a_row() -> None:
+async def test_process_lets_another_process_go_first_after_four_terms_in_a_row() -> None:
     store, order = MemoryStore(), []
 
     async def hold(process: Faults, label: str) -> None:
@@ -132,7 +132,7 @@ async def test_four_terms_in_a_row() -> None:
 
 
 @virtual_time
-async def test_min_hold() -> None:
+async def test_min_hold_keeps_the_lock_after_the_block_without_delaying_the_caller() -> None:
     store, elapsed = MemoryStore(), stopwatch()
     async with FencedLock(store, "a", min_hold=5):
         await asyncio.sleep(1)
@@ -142,21 +142,21 @@ async def test_min_hold() -> None:
 
 
 @virtual_time
-async def test_own_tokens() -> None:
-    async def tokens(name: str) -> int:
-        await asyncio.sleep(1 if name == "a" else 13)
-        return 33
-
-    store = MemoryStore()
-    async with FencedLock(store, "a", tokens=tokens) as term:
+async def test_token_source_supplies_the_fencing_token() -> None:
+    async with FencedLock(MemoryStore(), "a", tokens=lambda _: asyncio.sleep(1, 33)) as term:
         assert term.token == 33
-    with pytest.raises(StoreUnavailable, match="token source"):
-        await FencedLock(store, "slow", tokens=tokens).acquire()
-    assert not await is_held(store, "slow")
 
 
 @virtual_time
-async def test_lease_is_not_renewed() -> None:
+async def test_lock_is_released_if_the_token_source_misses_the_deadline() -> None:
+    store = MemoryStore()
+    with pytest.raises(StoreUnavailable, match="token source"):
+        await FencedLock(store, "a", tokens=lambda _: asyncio.sleep(13, 33)).acquire()
+    assert not await is_held(store)
+
+
+@virtual_time
+async def test_lease_is_extended_only_by_calling_renew() -> None:
     lease = Lease(MemoryStore(), "a", ttl=10)
     term = await lease.try_acquire()
     assert term
@@ -167,11 +167,11 @@ async def test_lease_is_not_renewed() -> None:
     await asyncio.sleep(2)
     assert not term.is_valid
     await asyncio.sleep(2)
-    assert await lease.try_acquire()  # the lost term has left the local queue
+    assert await lease.try_acquire()  # the expired term no longer blocks other tasks of this process
 
 
 @virtual_time
-async def test_decorator() -> None:
+async def test_decorator_computes_the_lock_name_from_the_arguments() -> None:
     lock, elapsed = FencedLock(MemoryStore(), lambda order: f"order:{order}"), stopwatch()
 
     @lock
@@ -180,12 +180,16 @@ async def test_decorator() -> None:
         return elapsed()
 
     assert list(await asyncio.gather(pay(1), pay(1), pay(2))) == [1, 2, 1]
-    with pytest.raises(UsageError, match="decorator"):
-        await lock.acquire()
 
 
 @virtual_time
-async def test_not_reentrant() -> None:
+async def test_lock_with_a_computed_name_works_only_as_a_decorator() -> None:
+    with pytest.raises(UsageError, match="decorator"):
+        await FencedLock(MemoryStore(), lambda order: f"order:{order}").acquire()
+
+
+@virtual_time
+async def test_task_that_enters_its_own_lock_again_gets_an_error() -> None:
     lock = FencedLock(store := MemoryStore(), "a")
     async with lock as term:
         for again in lock, FencedLock(store, "a"):
@@ -206,7 +210,7 @@ async def test_other_tasks_and_threads_cannot_release_the_term_of_a_block() -> N
 
 
 @virtual_time
-async def test_entered_by_a_task_that_ends() -> None:
+async def test_block_can_be_exited_after_the_task_that_entered_it_has_ended() -> None:
     lock = FencedLock(store := MemoryStore(), "a")
     await asyncio.create_task(lock.__aenter__())
     await asyncio.sleep(100)
@@ -258,7 +262,7 @@ async def test_generators_with_their_own_semaphore_release_their_own_permit() ->
     terms = [await start(first), await asyncio.create_task(start(second))]
     await asyncio.create_task(first.aclose())
     assert [term.is_valid for term in terms] == [False, True]
-    del second  # a client that hangs up leaves its generator to the garbage collector
+    del second  # when a client disconnects, its generator is closed by the garbage collector
     await asyncio.sleep(1)
     assert not await store.names(timeout=1)
 
@@ -333,7 +337,7 @@ async def test_acquired_lease_expires_without_cancelling_its_caller() -> None:
 
 
 @virtual_time
-async def test_lease_waits_only_if_asked() -> None:
+async def test_lease_waits_only_if_wait_is_given() -> None:
     store = MemoryStore()
     await Lease(store, "a", ttl=10).acquire()
     with pytest.raises(NotAcquired):
@@ -342,7 +346,7 @@ async def test_lease_waits_only_if_asked() -> None:
 
 
 @virtual_time
-async def test_early_release() -> None:
+async def test_lock_can_be_released_before_the_end_of_its_block() -> None:
     async with FencedLock(store := MemoryStore(), "a") as term:
         assert await term.release() and await term.release()
         assert not await is_held(store)
@@ -351,7 +355,7 @@ async def test_early_release() -> None:
 
 
 @virtual_time
-async def test_release_takes_two_seconds_at_most() -> None:
+async def test_caller_waits_at_most_two_seconds_for_a_release() -> None:
     faults, elapsed = Faults(MemoryStore()), stopwatch()
     async with FencedLock(faults, "a"):
         faults.partition()
@@ -359,13 +363,13 @@ async def test_release_takes_two_seconds_at_most() -> None:
 
 
 @virtual_time
-async def test_lost_reply_to_release_is_no_loss() -> None:
+async def test_lost_reply_to_a_release_is_not_reported_as_a_lost_lock() -> None:
     async with FencedLock(faults := Faults(MemoryStore()), "a"):
         faults.drop_replies(1)
 
 
 @virtual_time
-async def test_release_finds_the_lock_gone(caplog: pytest.LogCaptureFixture) -> None:
+async def test_release_reports_a_lock_that_was_already_lost(caplog: pytest.LogCaptureFixture) -> None:
     faults, seen = Faults(MemoryStore()), list[events.Event]()
     with pytest.raises(LeaseLost):
         async with FencedLock(faults, "a", listeners=[seen.append]) as term:
@@ -377,7 +381,7 @@ async def test_release_finds_the_lock_gone(caplog: pytest.LogCaptureFixture) -> 
 
 @pytest.mark.parametrize("then", ["release", "aclose"])
 @virtual_time
-async def test_cancelled_release_keeps_its_retries(then: str) -> None:
+async def test_release_is_retried_after_its_caller_is_cancelled(then: str) -> None:
     faults = Faults(store := MemoryStore())
     term = await FencedLock(faults, "a").acquire()
     faults.fail_next(2)
@@ -389,14 +393,14 @@ async def test_cancelled_release_keeps_its_retries(then: str) -> None:
 
 
 @virtual_time
-async def test_raising_listener(caplog: pytest.LogCaptureFixture) -> None:
+async def test_exception_in_a_listener_is_logged_and_does_not_affect_the_lock(caplog: pytest.LogCaptureFixture) -> None:
     async with FencedLock(MemoryStore(), "a", listeners=[lambda _: 1 / 0]):
         await asyncio.sleep(30)
     assert "ZeroDivisionError" in caplog.text
 
 
 @virtual_time
-async def test_nothing_stays_in_memory() -> None:
+async def test_term_and_store_are_garbage_collected_after_the_release() -> None:
     async with FencedLock(store := MemoryStore(), "a") as term:
         await asyncio.sleep(30)
     references = weakref.ref(term), weakref.ref(store)
@@ -406,7 +410,7 @@ async def test_nothing_stays_in_memory() -> None:
     assert [reference() for reference in references] == [None, None]
 
 
-def test_successive_loops() -> None:
+def test_lock_works_in_successive_event_loops() -> None:
     @virtual_time
     @FencedLock(MemoryStore(), "a")
     async def use() -> None:
@@ -432,7 +436,7 @@ async def test_semaphore_uses_all_permits_and_no_more() -> None:
 
 
 @virtual_time
-async def test_semaphore_undoes_a_lost_reply() -> None:
+async def test_failed_acquisition_releases_a_permit_that_it_was_granted() -> None:
     faults = Faults(store := MemoryStore())
     faults.drop_replies(request="acquire")
     with pytest.raises(StoreUnavailable):

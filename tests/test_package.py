@@ -1,4 +1,4 @@
-"""What the package exports, needs and ships."""
+"""The package's exports, its optional dependencies and the contents of its wheel."""
 
 import importlib
 import inspect
@@ -34,7 +34,7 @@ def exports(name: str) -> dict[str, object]:
     return {f"{name}.{export}": getattr(module, export) for export in module.__all__}
 
 
-def test_exports_are_in_the_reference() -> None:
+def test_every_export_is_in_the_api_reference() -> None:
     listed = {name for page in ROOT.glob("docs/reference/*.md") for name in re.findall("::: (.+)", page.read_text())}
     public = {name: value for module in MODULES for name, value in exports(module).items()}
     shown = [value for name, value in public.items() if {name, name.rpartition(".")[0]} & listed]
@@ -42,7 +42,7 @@ def test_exports_are_in_the_reference() -> None:
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_no_any_in_signatures(module: str) -> None:
+def test_public_signatures_do_not_use_any(module: str) -> None:
     for name, value in exports(module).items():
         members = [member for key, member in inspect.getmembers(value) if not re.match("_[a-z]", key)]
         for member in value, *members:
@@ -51,7 +51,7 @@ def test_no_any_in_signatures(module: str) -> None:
                 assert not re.search(r"\bAny\b", str(inspect.get_annotations(item))), (name, item)
 
 
-def test_import_without_extras() -> None:
+def test_core_modules_can_be_imported_without_extras() -> None:
     script = f"""
 import sys
 sys.modules.update(dict.fromkeys({OPTIONAL.split()}))
@@ -62,7 +62,7 @@ stores.EtcdStore
     assert done.stderr.endswith("install aioelect with the extra [etcd]\n"), done.stderr
 
 
-def test_no_import_delays_a_new_leader() -> None:
+def test_no_module_is_imported_between_an_election_and_the_start_of_the_work() -> None:
     script = """
 import asyncio, sys
 from aioelect import Elector
@@ -81,7 +81,7 @@ asyncio.run(Elector(MemoryStore(), "a", listeners=[note]).run(work))
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "[]\n"
 
 
-def test_wheel_is_complete(tmp_path: Path) -> None:
+def test_wheel_contains_exactly_the_source_files(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=ROOT, check=True)
     files = [path for suffix in ("py", "lua", "sql") for path in ROOT.glob(f"aioelect/**/*.{suffix}")]
     with zipfile.ZipFile(tmp_path / f"aioelect-{aioelect.__version__}-py3-none-any.whl") as wheel:

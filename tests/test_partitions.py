@@ -1,4 +1,4 @@
-"""Sharing partitions among instances."""
+"""`Partitions`: distributing partitions among instances."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -11,7 +11,7 @@ from support.virtual import forever, ignore_cancellation, stopwatch
 
 
 class Group(AsyncExitStack):
-    """Instances on one store, whose consumers note when they overlap."""
+    """Instances that share a store. Counts the consumers that start, and those that overlap on a partition."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Group(AsyncExitStack):
 
 
 @virtual_time
-async def test_moves_as_few_as_possible() -> None:
+async def test_rebalancing_moves_as_few_partitions_as_possible() -> None:
     async with Group() as group:
         members = [await group.join() for _ in range(5)]
         await asyncio.sleep(100)
@@ -50,7 +50,7 @@ async def test_moves_as_few_as_possible() -> None:
 
 
 @virtual_time
-async def test_crash_and_return() -> None:
+async def test_partitions_move_away_from_unreachable_instances_and_back_when_they_recover() -> None:
     async with Group() as group:
         survivor, faults = await group.join(), Faults(group.store)
         for _ in range(3):
@@ -65,7 +65,7 @@ async def test_crash_and_return() -> None:
 
 
 @virtual_time
-async def test_count_changes_in_a_deploy() -> None:
+async def test_smallest_count_applies_while_instances_disagree() -> None:
     async with Group() as group:
         old, new = await group.join(count=4), await group.join(count=8)
         assert sorted(group.busy) == [0, 1, 2, 3]
@@ -75,7 +75,7 @@ async def test_count_changes_in_a_deploy() -> None:
 
 
 @virtual_time
-async def test_failing_consumer_disturbs_no_other() -> None:
+async def test_failing_consumer_does_not_affect_other_partitions() -> None:
     starts = []
 
     async def consume(partition: Partition) -> None:
@@ -115,7 +115,19 @@ async def test_crash_looping_instance_takes_no_partitions() -> None:
 
 
 @virtual_time
-async def test_crashed_newcomers_hide_no_dead_member() -> None:
+async def test_new_member_gets_partitions_only_after_a_probation_that_is_longer_than_the_ttl() -> None:
+    async with Group() as group:
+        await group.join(count=2)
+        await asyncio.sleep(20)
+        async with Partitions(Faults(group.store), "a", count=2, ttl=15).running(group.consume) as new_member:
+            await asyncio.sleep(16.4)  # just under 1.1 ttl, so a crash until now would interrupt no consumer
+            assert (new_member.held, group.starts) == ((), 2)
+            await asyncio.sleep(1.2)
+            assert len(new_member.held) == 1
+
+
+@virtual_time
+async def test_crashed_new_members_do_not_delay_the_removal_of_a_dead_member() -> None:
     async with Group() as group:
         await group.join(dead := Faults(group.store))
         survivor = await group.join()
@@ -123,7 +135,7 @@ async def test_crashed_newcomers_hide_no_dead_member() -> None:
         dead.partition()
         await asyncio.sleep(5)
         newcomers = Faults(group.store)
-        for _ in range(20):  # with so many, one almost surely comes between those two in the ring
+        for _ in range(20):  # enough that one is almost certainly between the first two members in the ring
             await group.enter_async_context(Partitions(newcomers, "a", count=12).running(group.consume))
             await asyncio.sleep(0.05)
         newcomers.partition()
@@ -132,7 +144,7 @@ async def test_crashed_newcomers_hide_no_dead_member() -> None:
 
 
 @virtual_time
-async def test_rolling_deploy_hands_over_at_once() -> None:
+async def test_rolling_deploy_hands_partitions_over_at_once() -> None:
     async with Group() as group:
         old = [await group.join() for _ in range(3)]
         await asyncio.sleep(20)
@@ -147,18 +159,18 @@ async def fail(_: object) -> int:
     raise KeyError
 
 
-@pytest.mark.parametrize("sickness", ["consumer", "token source", "acquire", "record"])
+@pytest.mark.parametrize("failure", ["consumer", "token source", "acquire", "record"])
 @virtual_time
-async def test_healthy_instance_takes_over_from_sick_ones(sickness: str) -> None:
+async def test_healthy_instance_takes_over_from_failing_instances(failure: str) -> None:
     async with Group() as group:
         await group.join()
         for _ in range(2):
             faults = Faults(group.store)
-            sick = Partitions(faults, "a", count=12, tokens=fail if sickness == "token source" else None)
-            await group.enter_async_context(sick.running(fail if sickness == "consumer" else group.consume))
+            failing = Partitions(faults, "a", count=12, tokens=fail if failure == "token source" else None)
+            await group.enter_async_context(failing.running(fail if failure == "consumer" else group.consume))
             await asyncio.sleep(0.001)
-            if sickness in ("acquire", "record"):
-                faults.fail_next(10**6, request="acquire" if sickness == "acquire" else "record")
+            if failure in ("acquire", "record"):
+                faults.fail_next(10**6, request="acquire" if failure == "acquire" else "record")
         await asyncio.sleep(30)
         assert len(group.busy) == 12
 
@@ -191,7 +203,7 @@ async def test_restarts_reuse_the_names_of_member_locks() -> None:
 
 
 @virtual_time
-async def test_cancellation_waits_for_no_silent_store() -> None:
+async def test_cancellation_stops_the_consumers_without_waiting_for_an_unresponsive_store() -> None:
     group = Group()
     task = asyncio.create_task(Partitions(faults := Faults(group.store), "a", count=2).run(group.consume))
     await asyncio.sleep(1)
@@ -223,20 +235,20 @@ async def test_cancelling_all_tasks_after_stop_waits_for_the_consumers() -> None
 
 
 @virtual_time
-async def test_sync_consumer() -> None:
+async def test_consumer_must_be_an_async_function() -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("later", [5, 100])
 @virtual_time
-async def test_past_failures_give_a_crash_looping_instance_no_partitions(later: float) -> None:
+async def test_recovered_instance_loses_no_partitions_to_a_crash_looping_instance(later: float) -> None:
     async with Group() as group:
-        elapsed, veteran = stopwatch(), Partitions(Faults(group.store), "a", count=12)
-        await group.enter_async_context(veteran.running(lambda p: group.consume(p) if elapsed() > 15 else fail(p)))
+        elapsed, recovered = stopwatch(), Partitions(Faults(group.store), "a", count=12)
+        await group.enter_async_context(recovered.running(lambda p: group.consume(p) if elapsed() > 15 else fail(p)))
         await asyncio.sleep(15 + later)
         for _ in range(10):
             await group.join(faults := Faults(group.store))
             faults.partition()
         await asyncio.sleep(1)
-        assert len(veteran.held) == 12
+        assert len(recovered.held) == 12

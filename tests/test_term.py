@@ -1,4 +1,7 @@
-"""Deadline, renewal and cancellation. With ttl=10, a renewal is due after 3.3 s, and the deadline after 8 s."""
+"""A term's deadline, its renewal and the cancellation of its work.
+
+With ttl=10, a renewal is due after 3.3 s, and the deadline passes after 8 s.
+"""
 
 import asyncio
 import threading
@@ -27,7 +30,7 @@ def lock(faults: Faults) -> FencedLock:
 
 
 @virtual_time
-async def test_time_counts_from_the_send(faults: Faults, lock: FencedLock) -> None:
+async def test_deadline_counts_from_when_the_request_was_sent(faults: Faults, lock: FencedLock) -> None:
     faults.delay(0, 1)
     async with lock as term:
         assert term.remaining() == pytest.approx(7, abs=0.01)
@@ -36,7 +39,7 @@ async def test_time_counts_from_the_send(faults: Faults, lock: FencedLock) -> No
 
 
 @virtual_time
-async def test_two_renewals_may_fail(faults: Faults, lock: FencedLock) -> None:
+async def test_lock_survives_two_lost_renewal_replies(faults: Faults, lock: FencedLock) -> None:
     async with lock:
         faults.delay(0.6)
         faults.drop_replies(2)
@@ -44,7 +47,7 @@ async def test_two_renewals_may_fail(faults: Faults, lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_silence_cancels_at_the_deadline(faults: Faults, lock: FencedLock) -> None:
+async def test_unresponsive_store_cancels_the_block_at_the_deadline(faults: Faults, lock: FencedLock) -> None:
     elapsed = stopwatch()
     with pytest.raises(LeaseLost) as caught:
         async with lock as term:
@@ -58,7 +61,7 @@ async def test_silence_cancels_at_the_deadline(faults: Faults, lock: FencedLock)
 
 
 @virtual_time
-async def test_deadline_needs_no_renewal() -> None:
+async def test_deadline_applies_even_if_a_renewal_ignores_its_timeout() -> None:
     class Hanging(MemoryStore):
         async def renew(self, claim: Claim, *, timeout: float) -> bool:
             return await asyncio.sleep(100, True)
@@ -71,7 +74,7 @@ async def test_deadline_needs_no_renewal() -> None:
 
 
 @virtual_time
-async def test_not_yours_cancels_at_once(faults: Faults, lock: FencedLock) -> None:
+async def test_block_is_cancelled_at_once_if_another_holder_has_the_lock(faults: Faults, lock: FencedLock) -> None:
     elapsed = stopwatch()
     with pytest.raises(LeaseLost) as caught:
         async with lock as term:
@@ -83,7 +86,7 @@ async def test_not_yours_cancels_at_once(faults: Faults, lock: FencedLock) -> No
 
 
 @virtual_time
-async def test_blocked_loop(lock: FencedLock) -> None:
+async def test_blocked_event_loop_loses_the_lock_only_if_the_deadline_passes(lock: FencedLock) -> None:
     with pytest.raises(LeaseLost):
         async with lock as term:
             pause(7)
@@ -94,7 +97,7 @@ async def test_blocked_loop(lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_late_reply_revives_nothing(faults: Faults, lock: FencedLock) -> None:
+async def test_renewal_reply_after_the_deadline_does_not_extend_the_term(faults: Faults, lock: FencedLock) -> None:
     term = await lock.acquire()
     faults.delay(0, 1)
     await asyncio.sleep(4)
@@ -104,7 +107,7 @@ async def test_late_reply_revives_nothing(faults: Faults, lock: FencedLock) -> N
 
 
 @virtual_time
-async def test_suspend(lock: FencedLock) -> None:
+async def test_deadline_counts_the_time_that_the_machine_was_suspended(lock: FencedLock) -> None:
     elapsed = stopwatch()
     with pytest.raises(LeaseLost):
         async with lock as term:
@@ -115,7 +118,7 @@ async def test_suspend(lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_clean_up_may_await(faults: Faults, lock: FencedLock) -> None:
+async def test_cleanup_after_a_loss_may_await_and_raise_its_own_error(faults: Faults, lock: FencedLock) -> None:
     with pytest.raises(KeyError, match="rolled back"):
         async with lock:
             faults.partition()
@@ -127,7 +130,7 @@ async def test_clean_up_may_await(faults: Faults, lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_swallowed_cancellation_is_repeated_in_time(faults: Faults, lock: FencedLock) -> None:
+async def test_swallowed_cancellation_is_repeated_before_the_lock_expires(faults: Faults, lock: FencedLock) -> None:
     elapsed, ended = stopwatch(), []
 
     async def stubborn() -> None:
@@ -146,7 +149,7 @@ async def test_swallowed_cancellation_is_repeated_in_time(faults: Faults, lock: 
 
 @pytest.mark.parametrize(("lost", "grace"), [(False, 3.3), (True, 1)])
 @virtual_time
-async def test_loss_shortens_the_grace(faults: Faults, lock: FencedLock, lost: bool, grace: float) -> None:
+async def test_loss_shortens_the_grace_period(faults: Faults, lock: FencedLock, lost: bool, grace: float) -> None:
     elapsed = stopwatch()
     with suppress(LeaseLost):
         async with lock as term:
@@ -161,7 +164,7 @@ async def test_loss_shortens_the_grace(faults: Faults, lock: FencedLock, lost: b
 
 @pytest.mark.parametrize("after", [7.9, 8, 8.1, 9])
 @virtual_time
-async def test_outer_cancellation_wins(faults: Faults, lock: FencedLock, after: float) -> None:
+async def test_outer_cancellation_takes_precedence_over_a_loss(faults: Faults, lock: FencedLock, after: float) -> None:
     async def lose() -> None:
         faults.heal()
         async with lock:
@@ -177,7 +180,7 @@ async def test_outer_cancellation_wins(faults: Faults, lock: FencedLock, after: 
 
 
 @virtual_time
-async def test_nested_losses_stay_apart(faults: Faults, lock: FencedLock) -> None:
+async def test_loss_of_a_nested_lock_is_raised_by_its_own_block(faults: Faults, lock: FencedLock) -> None:
     with pytest.raises(LeaseLost, match="'a'"):
         async with lock as outer:
             with pytest.raises(LeaseLost, match="'b'"):
@@ -190,7 +193,7 @@ async def test_nested_losses_stay_apart(faults: Faults, lock: FencedLock) -> Non
 
 
 @virtual_time
-async def test_release_in_the_clean_up_hides_no_loss(faults: Faults, lock: FencedLock) -> None:
+async def test_release_during_the_cleanup_does_not_hide_a_loss(faults: Faults, lock: FencedLock) -> None:
     with pytest.raises(LeaseLost):
         async with lock as term:
             faults.partition()
@@ -201,14 +204,14 @@ async def test_release_in_the_clean_up_hides_no_loss(faults: Faults, lock: Fence
 
 
 @virtual_time
-async def test_thread_raises_stop_iteration(lock: FencedLock) -> None:
+async def test_stop_iteration_in_a_thread_becomes_a_runtime_error(lock: FencedLock) -> None:
     async with lock as term:
         with pytest.raises(RuntimeError, match="StopIteration"):
             await term.to_thread(lambda: next(iter("")))
 
 
 @virtual_time
-async def test_error_of_a_child(lock: FencedLock) -> None:
+async def test_error_in_a_task_cancels_the_block_and_is_raised_there(lock: FencedLock) -> None:
     async def child() -> None:
         raise KeyError
 
@@ -219,7 +222,7 @@ async def test_error_of_a_child(lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_nothing_starts_after_the_end(lock: FencedLock) -> None:
+async def test_task_started_after_the_release_never_runs(lock: FencedLock) -> None:
     started = asyncio.Queue[int]()
     async with lock as term:
         pass
@@ -229,20 +232,22 @@ async def test_nothing_starts_after_the_end(lock: FencedLock) -> None:
 
 
 @virtual_time
-async def test_overrun(faults: Faults, lock: FencedLock, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lock_is_left_to_expire_if_its_work_ignores_cancellation_for_a_ttl(
+    faults: Faults, lock: FencedLock, caplog: pytest.LogCaptureFixture
+) -> None:
     term, elapsed = await lock.acquire(), stopwatch()
     term.start_soon(ignore_cancellation, 60)
     await asyncio.sleep(1)
     term.resign()
     async with FencedLock(Faults(faults), "a"):
-        assert 19.8 <= elapsed() <= 20  # last renewed at 10 s, and then left to expire
+        assert 19.8 <= elapsed() <= 20  # the lock was last renewed at 10 s, and then left to expire
         assert "still running" in caplog.text
     async with lock:
         assert elapsed() == 60
 
 
 @virtual_time
-async def test_thread_keeps_the_lock(faults: Faults) -> None:
+async def test_lock_is_held_until_its_thread_has_returned(faults: Faults) -> None:
     done = threading.Event()
 
     async def hold() -> None:
@@ -271,7 +276,9 @@ async def test_thread_sees_the_cancellation_of_its_call() -> None:
 
 @pytest.mark.parametrize(("missed", "expected"), [("skip", [0, 3.5, 4, 5]), ("catch_up", [0, 3.5, 3.5, 3.5, 4, 5])])
 @virtual_time
-async def test_every(lock: FencedLock, missed: Literal["skip", "catch_up"], expected: list[float]) -> None:
+async def test_every_follows_the_missed_policy_and_ends_with_the_term(
+    lock: FencedLock, missed: Literal["skip", "catch_up"], expected: list[float]
+) -> None:
     term, elapsed, steps = await lock.acquire(), stopwatch(), []
     asyncio.get_running_loop().call_later(5.5, term.resign)
     async for _ in term.every(1, missed=missed):

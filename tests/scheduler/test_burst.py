@@ -1,4 +1,4 @@
-"""Many jobs that are due together, on real servers."""
+"""Many jobs that are due at the same time, on real servers."""
 
 import time
 from collections import Counter
@@ -16,7 +16,9 @@ INTERVAL = 10
 @pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("store", ["server", "postgres"])
-async def test_each_job_runs_once_beside_a_held_lock(store: str, request: pytest.FixtureRequest) -> None:
+async def test_each_job_in_a_burst_runs_once_and_a_held_lock_stays_valid(
+    store: str, request: pytest.FixtureRequest
+) -> None:
     server = request.getfixturevalue(store)
     url = server if store == "postgres" else server.url
     runs, due = Counter[str](), (time.time() // INTERVAL + 2) * INTERVAL
@@ -31,7 +33,8 @@ async def test_each_job_runs_once_beside_a_held_lock(store: str, request: pytest
         term = await stack.enter_async_context(FencedLock(url, "held"))
         for scheduler in schedulers:
             for number in range(JOBS):
-                scheduler.add(work, INTERVAL, name=f"job-{number}", missed="catch_up")  # a slow machine skips no run
+                # With "catch_up", no run is skipped on a slow machine.
+                scheduler.add(work, INTERVAL, name=f"job-{number}", missed="catch_up")
             await stack.enter_async_context(scheduler.running())
         await eventually(lambda: len(runs) == JOBS, 120)
         assert term.is_valid

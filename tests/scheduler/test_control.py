@@ -1,4 +1,4 @@
-"""Inspecting and steering jobs from a process that doesn't have them."""
+"""Inspecting and controlling jobs from a process that doesn't define them."""
 
 import asyncio
 from datetime import datetime, timedelta
@@ -40,7 +40,7 @@ async def test_scheduler_is_listed_while_it_has_jobs_in_the_store() -> None:
 
 
 @from_midnight
-async def test_requests_before_a_run_count_as_one() -> None:
+async def test_run_requests_that_are_still_pending_are_merged() -> None:
     shop = Shop(lambda _: asyncio.sleep(10))
     outsider = Scheduler(shop.store, "shop")
     async with shop.instance().running():
@@ -67,7 +67,7 @@ async def test_history_has_the_last_twenty_runs_newest_first() -> None:
 
 
 @from_midnight
-async def test_a_requested_due_time_is_repeated() -> None:
+async def test_request_run_repeats_the_run_of_a_given_due_time() -> None:
     shop = Shop()
     async with shop.instance().running():
         await asyncio.sleep(250)
@@ -79,14 +79,14 @@ async def test_a_requested_due_time_is_repeated() -> None:
 
 @pytest.mark.parametrize("due", [datetime(2020, 1, 1), START + timedelta(1)], ids=["naive", "future"])  # noqa: DTZ001
 @from_midnight
-async def test_an_unusable_due_time_is_rejected(due: datetime) -> None:
+async def test_a_naive_or_future_due_time_is_rejected(due: datetime) -> None:
     with pytest.raises(ConfigurationError, match=r"^due="):
         await Shop().instance().request_run("work", due=due)
 
 
 @pytest.mark.parametrize("method", ["history", "request_run", "pause", "resume", "cancel"])
 @from_midnight
-async def test_a_typo_gets_the_closest_match_and_changes_nothing(method: str) -> None:
+async def test_a_misspelled_job_name_suggests_the_closest_match_and_changes_nothing(method: str) -> None:
     shop = Shop()
     await shop.run_for(1)
     with pytest.raises(ConfigurationError, match="did you mean 'work'"):
@@ -96,7 +96,7 @@ async def test_a_typo_gets_the_closest_match_and_changes_nothing(method: str) ->
 
 @pytest.mark.parametrize(("missed", "dues"), [("skip", [100, 300]), ("catch_up", [100, 200, 300])])
 @from_midnight
-async def test_a_pause_survives_a_restart_and_ends_by_the_missed_policy(missed: str, dues: list[int]) -> None:
+async def test_a_pause_survives_a_restart_and_resume_applies_the_missed_policy(missed: str, dues: list[int]) -> None:
     shop = Shop()
     outsider = Scheduler(shop.store, "shop")
     await shop.run_for(150, missed=missed)
@@ -151,7 +151,7 @@ async def test_cancel_without_a_run_returns_none() -> None:
 
 
 @from_midnight
-async def test_a_slow_cancel_never_hits_the_next_run() -> None:
+async def test_a_delayed_cancel_request_never_cancels_the_next_run() -> None:
     shop = Shop(lambda _: asyncio.sleep(99))
     slow = Faults(shop.store)
     slow.delay(0, 0.9)
@@ -185,7 +185,7 @@ async def test_a_cancelled_run_is_not_repeated_after_a_crash() -> None:
 
 
 @from_midnight
-async def test_a_forgotten_job_returns_as_a_new_one() -> None:
+async def test_a_forgotten_job_does_not_catch_up_when_it_is_added_again() -> None:
     shop = Shop()
     run_for = partial(shop.run_for, schedule=DAY, missed="catch_up")
     await run_for(10)

@@ -1,4 +1,4 @@
-"""Many jobs on many instances: who runs them, what that costs, and adding and removing them at run time."""
+"""Many jobs on many instances: their assignment, the number of store requests, and changing jobs at run time."""
 
 import asyncio
 from collections import Counter
@@ -30,7 +30,7 @@ class CountingStore(MemoryStore):
 
 
 class Fleet(AsyncExitStack):
-    """Instances on one store. It notes each run's job, due time, instance and delay."""
+    """Scheduler instances that share a store. Records the job, due time, instance and delay of each run."""
 
     def __init__(self, jobs: int = 1, interval: float = 4, duration: float = 0) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class Fleet(AsyncExitStack):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("instances", [3, pytest.param(50, marks=pytest.mark.full)])
 @from_midnight
-async def test_a_run_costs_under_fifteen_requests(instances: int) -> None:
+async def test_a_run_needs_fewer_than_fifteen_store_requests(instances: int) -> None:
     async with Fleet(jobs=50) as fleet:
         for _ in range(instances):
             await fleet.join()
@@ -91,13 +91,13 @@ async def test_idle_cost_does_not_depend_on_the_number_of_jobs() -> None:
         await asyncio.sleep(30)
         fleet.store.requests = 0
         await asyncio.sleep(150)
-        assert fleet.store.requests < 5 * 10 * 8  # for each instance and ttl
+        assert fleet.store.requests < 5 * 10 * 8  # 5 instances, 10 ttls, and 8 requests per instance and ttl
 
 
 @pytest.mark.full
 @pytest.mark.timeout(300)
 @from_midnight
-async def test_jobs_are_spread_about_evenly() -> None:
+async def test_jobs_are_distributed_about_evenly() -> None:
     async with Fleet(jobs=300, interval=30) as fleet:
         for _ in range(3):
             await fleet.join()
@@ -154,12 +154,12 @@ async def test_a_rolling_deploy_neither_delays_nor_interrupts_a_run() -> None:
 
 
 @from_midnight
-async def test_the_backup_steps_in_for_an_assignee_that_cannot_take_the_lock() -> None:
+async def test_the_backup_runs_a_job_if_the_assigned_instance_cannot_acquire_the_lock() -> None:
     async with Fleet(jobs=20, interval=100) as fleet:
-        sick = await fleet.join(ttl=15)
+        failing = await fleet.join(ttl=15)
         await fleet.join()
         await asyncio.sleep(50)
-        fleet.networks[sick].fail_next(10**6, request="acquire")
+        fleet.networks[failing].fail_next(10**6, request="acquire")
         await asyncio.sleep(70)
     assert len(fleet.runs) == 20 and fleet.longest_delay == 15
 
@@ -175,7 +175,24 @@ async def test_a_healthy_instance_takes_over_from_those_whose_token_source_fails
 
 
 @from_midnight
-async def test_the_attempt_after_a_failure_goes_to_the_other_instance() -> None:
+async def test_an_instance_that_has_dropped_out_of_its_group_claims_no_jobs() -> None:
+    async with Fleet(jobs=10, interval=100) as fleet:
+        outsider, member = await fleet.join(), await fleet.join()
+        await asyncio.sleep(20)
+        for network in fleet.networks.values():
+            network.delay(0.05)  # without latency, a request storm would make this test hang instead of fail
+        # The outsider loses its membership lock, but can still read and write the records of the jobs.
+        fleet.networks[outsider].fail_next(10**6, request="renew")
+        fleet.networks[outsider].fail_next(10**6, request="acquire")
+        await asyncio.sleep(20)
+        fleet.store.requests = 0
+        await asyncio.sleep(30)
+        assert fleet.store.requests < 100
+        assert {job.assigned_to for job in (await member.status()).values()} == {"pod-1"}
+
+
+@from_midnight
+async def test_a_failed_attempt_is_retried_on_another_instance() -> None:
     store, identities = MemoryStore(), []
 
     async def work(run: Run) -> None:
@@ -192,7 +209,7 @@ async def test_the_attempt_after_a_failure_goes_to_the_other_instance() -> None:
 
 
 @from_midnight
-async def test_runs_beyond_the_concurrency_wait_in_order_of_their_due_time() -> None:
+async def test_runs_beyond_the_concurrency_limit_wait_in_order_of_their_due_time() -> None:
     async with Fleet(jobs=0, duration=10) as fleet:
         scheduler = await fleet.join(concurrency=2)
         for offset in 104, 101, 103, 100, 102:
@@ -202,7 +219,7 @@ async def test_runs_beyond_the_concurrency_wait_in_order_of_their_due_time() -> 
 
 
 @from_midnight
-async def test_adding_replacing_and_removing_a_job_disturbs_no_other() -> None:
+async def test_adding_replacing_and_removing_a_job_does_not_affect_other_jobs() -> None:
     async with Fleet(duration=3) as fleet:
         scheduler = await fleet.join()
         await asyncio.sleep(5)
@@ -235,7 +252,7 @@ async def test_a_job_that_is_removed_during_a_read_passes_to_another_instance() 
     async with Fleet(interval=30) as fleet:
         first = [await fleet.join() for _ in range(2)]
         await asyncio.sleep(17)
-        await fleet.join()  # it stands by, since it is on probation
+        await fleet.join()  # this instance is not assigned the job, since it is on probation
         for scheduler in first:
             fleet.networks[scheduler].delay(0.1)
         await Scheduler(fleet.store, "shop").pause("job-0")
@@ -248,7 +265,7 @@ async def test_a_job_that_is_removed_during_a_read_passes_to_another_instance() 
 
 
 @from_midnight
-async def test_a_replaced_schedule_comes_into_force_when_the_last_instance_has_it() -> None:
+async def test_a_replaced_schedule_takes_effect_when_every_instance_has_it() -> None:
     async with Fleet(interval=1000) as fleet:
         for scheduler in [await fleet.join() for _ in range(4)]:
             await asyncio.sleep(3)
@@ -272,7 +289,7 @@ async def test_a_job_may_remove_itself() -> None:
 
 
 @from_midnight
-async def test_jobs_of_other_modules_get_the_schedulers_state() -> None:
+async def test_jobs_from_a_collection_receive_the_schedulers_state() -> None:
     jobs, state = Jobs(), list[int]()
 
     @jobs.job(100)
@@ -284,14 +301,14 @@ async def test_jobs_of_other_modules_get_the_schedulers_state() -> None:
     assert state == [1, 1]
 
 
-def test_adding_to_jobs_that_a_scheduler_has_included_raises() -> None:
+def test_adding_to_a_collection_that_a_scheduler_has_included_raises() -> None:
     jobs = Jobs()
     Scheduler(MemoryStore(), "shop", jobs=[jobs])
     with pytest.raises(UsageError, match="would never run"):
         jobs.add(fail, 1)
 
 
-def test_two_collections_may_not_share_a_name() -> None:
+def test_two_collections_may_not_have_a_job_of_the_same_name() -> None:
     collections = Jobs(), Jobs()
     for jobs in collections:
         jobs.add(fail, 1)

@@ -1,4 +1,4 @@
-"""Three processes and ten jobs, under kills, pauses and deploys."""
+"""Three processes run ten jobs while they are killed, paused and redeployed at random."""
 
 import asyncio
 import random
@@ -50,8 +50,8 @@ asyncio.run(main())
 
 @pytest.mark.soak
 @pytest.mark.timeout(soak.SECONDS + 240)
-async def test_soak(server: Server) -> None:
-    chance, children = random.Random(soak.SEED), list[Child]()
+async def test_runs_never_overlap_or_go_missing_under_random_faults(server: Server) -> None:
+    rng, children = random.Random(soak.SEED), list[Child]()
     with ExitStack() as stack:
 
         async def start() -> Child:
@@ -60,7 +60,7 @@ async def test_soak(server: Server) -> None:
             return child
 
         async def busy_instance() -> Child:
-            seen = [(child, len(child.lines)) for child in chance.sample(alive, len(alive))]
+            seen = [(child, len(child.lines)) for child in rng.sample(alive, len(alive))]
             return await eventually(lambda: next((c for c, n in seen if c.find(n, event="start")), None), 60)
 
         async def caught_up() -> None:
@@ -71,12 +71,12 @@ async def test_soak(server: Server) -> None:
         await eventually(lambda: all(any(c.find(job=job) for c in alive) for job in range(JOBS)), 60)
         end = time.monotonic() + soak.SECONDS
         while time.monotonic() < end:
-            for fault in chance.sample(["kill", "pause", "deploy"], 3):
+            for fault in rng.sample(["kill", "pause", "deploy"], 3):
                 victim = await busy_instance()
-                await asyncio.sleep(chance.uniform(0, 0.25))
+                await asyncio.sleep(rng.uniform(0, 0.25))
                 if fault == "pause":
                     victim.pause()
-                    await asyncio.sleep(chance.uniform(0.5, 1.5) * TTL)
+                    await asyncio.sleep(rng.uniform(0.5, 1.5) * TTL)
                     victim.resume()
                     continue
                 if fault == "kill":
@@ -85,7 +85,7 @@ async def test_soak(server: Server) -> None:
                     victim.terminate()
                     assert await victim.exited(60) == 0, victim.stderr
                 alive = [*(child for child in alive if child is not victim), await start()]
-            await caught_up()  # so no run meets enough crashes to be given up
+            await caught_up()  # otherwise one run could crash so often that the scheduler abandons it
 
     for job in range(JOBS):
         lines = [line for child in children for line in child.lines if line.matches({"job": job})]
