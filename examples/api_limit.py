@@ -21,30 +21,30 @@ TTL = float(os.environ.get("TTL", "3"))
 
 
 class Api:
-    """A fake API server, which counts its calls."""
+    """A fake API server, which counts concurrent calls."""
 
     def __init__(self) -> None:
-        self.now = self.most = self.calls = 0
-        self.fifty_more = asyncio.Event()
+        self.in_progress = self.peak = self.calls = 0
+        self.next_fifty_calls = asyncio.Event()
 
-    async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer after 50 ms, or stop if the caller dies before that."""
+    async def respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Respond after 50 ms, unless the caller disconnects first."""
         self.calls += 1
-        self.now += 1
-        self.most = max(self.most, self.now)
+        self.in_progress += 1
+        self.peak = max(self.peak, self.in_progress)
         if self.calls % 50 == 0:
-            self.fifty_more.set()
+            self.next_fifty_calls.set()
         try:
             async with asyncio.timeout(0.05):
-                await reader.read()  # returns when the caller dies
+                await reader.read()  # returns when the caller disconnects
         except TimeoutError:
             writer.write(b"done\n")
         finally:
-            self.now -= 1
+            self.in_progress -= 1
             writer.close()
 
 
-async def call_for_ever(port: int) -> None:
+async def call_forever(port: int) -> None:
     """Run one instance of the service."""
     redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
     limit = Semaphore(redis, "api", permits=PERMITS, ttl=TTL)
@@ -59,18 +59,18 @@ async def call_for_ever(port: int) -> None:
 async def main() -> None:
     """Start the server and the instances, and kill an instance after every 50 calls."""
     api = Api()
-    server = await asyncio.start_server(api.answer, "127.0.0.1", 0)
+    server = await asyncio.start_server(api.respond, "127.0.0.1", 0)
     port = str(server.sockets[0].getsockname()[1])
     instances = [await asyncio.create_subprocess_exec(sys.executable, __file__, port) for _ in range(6)]
     try:
         for _ in range(int(os.environ.get("KILLS", "10"))):
-            await api.fifty_more.wait()
-            api.fifty_more.clear()
+            await api.next_fifty_calls.wait()
+            api.next_fifty_calls.clear()
             victim = instances.pop(0)
             victim.kill()
             await victim.wait()
             instances.append(await asyncio.create_subprocess_exec(sys.executable, __file__, port))
-            print(f"killed an instance; {api.calls} calls so far, at most {api.most} at a time", flush=True)
+            print(f"killed an instance; {api.calls} calls so far, at most {api.peak} at a time", flush=True)
     finally:
         for instance in instances:
             instance.kill()
@@ -79,4 +79,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(call_for_ever(int(sys.argv[1])) if sys.argv[1:] else main())
+    asyncio.run(call_forever(int(sys.argv[1])) if sys.argv[1:] else main())

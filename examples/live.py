@@ -1,11 +1,11 @@
-"""A web page that shows live which of three processes leads, with buttons to kill them.
+"""A web page that shows which of three processes is the leader, with buttons to kill the processes.
 
     pip install aiohttp
     python examples/live.py [port]        # and open http://localhost:8080
 
-The page gets every change by server-sent events: the leader, its token, and how long its lock lasts. "kill -9" kills a
-process. If it was the leader, its lock expires within one ttl, and another process takes over. "step down" makes the
-leader hand over at once. A killed process is restarted after a while.
+The page receives the leader, its token and the remaining time of its term through server-sent events. The "kill -9"
+button kills a process. If that process was the leader, its lock expires within one ttl, and another process takes over.
+The "step down" button makes the leader hand over immediately. A killed process is restarted after RESTART seconds.
 
 Environment variables: REDIS_URL; TTL (default 3) and RESTART (8), in seconds. The ttl is short so that you don't have
 to wait. In production, use 5 s or more, or the leader may change often on a busy machine.
@@ -19,7 +19,7 @@ import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -39,7 +39,7 @@ def connect() -> Redis:
 
 
 async def campaign(identity: str) -> None:
-    """Campaign until SIGTERM, or until the process that started this one has ended."""
+    """Campaign until SIGTERM, or until the parent process has exited."""
     redis, stop, done = connect(), asyncio.Event(), 0
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
@@ -69,20 +69,20 @@ async def campaign(identity: str) -> None:
 
 
 class Instance:
-    """One of the three instances, as the web server sees it."""
+    """One of the three instances, as tracked by the web server."""
 
     def __init__(self, identity: str, note: Callable[[str], None]) -> None:
         self.identity = identity
         self.process: Process | None = None
-        self.again = asyncio.Event()
+        self.restart = asyncio.Event()
         self._note = note
         self._report: dict[str, object] = {}
-        self._deadline = self._back_at = 0.0
+        self._deadline = self._restart_at = 0.0
 
     async def keep_running(self) -> None:
         """Start the process, and restart it some time after it has ended. If this is cancelled, stop the process."""
         while True:
-            self.again.clear()
+            self.restart.clear()
             self.process = process = await asyncio.create_subprocess_exec(
                 *(sys.executable, __file__, "--instance", self.identity),
                 stdin=PIPE,
@@ -99,11 +99,12 @@ class Instance:
                     process.terminate()
                 await process.communicate()
                 raise
-            self.process, self._back_at, self._report = None, time.monotonic() + RESTART, {}
-            self._note(f"{self.identity} was killed" if code == -signal.SIGKILL else f"{self.identity} ended: {code}")
+            self.process, self._restart_at, self._report = None, time.monotonic() + RESTART, {}
+            outcome = "was killed" if code == -signal.SIGKILL else f"exited with code {code}"
+            self._note(f"{self.identity} {outcome}")
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.again.wait(), RESTART)
-            self._note(f"{self.identity} is started again")
+                await asyncio.wait_for(self.restart.wait(), RESTART)
+            self._note(f"{self.identity} is restarting")
 
     def _on_report(self, report: dict[str, object]) -> None:
         self._deadline = time.monotonic() + float(str(report["left"]))
@@ -121,12 +122,12 @@ class Instance:
             "token": self._report.get("token"),
             "done": self._report.get("done", 0),
             "left": max(0.0, self._deadline - now),
-            "back": max(0.0, self._back_at - now) if state == "dead" else None,
+            "back": max(0.0, self._restart_at - now) if state == "dead" else None,
         }
 
 
 class Service:
-    """The three instances, and who leads."""
+    """The three instances, the current leader, and a log of recent events."""
 
     def __init__(self) -> None:
         self.instances = {identity: Instance(identity, self.note) for identity in ("alpha", "beta", "gamma")}
@@ -142,19 +143,19 @@ class Service:
         self.notify()
 
     def notify(self) -> None:
-        """Wake all open pages."""
+        """Send an update to all open pages."""
         self.changed.set()
         self.changed = asyncio.Event()
 
     async def follow(self, redis: Redis) -> None:
-        """Follow who leads, without campaigning."""
+        """Track the current leader, without campaigning."""
         async for leader in Elector(redis, NAME).observe():
             self.leader = leader.identity if leader else None
-            self.note(f"{leader.identity} leads with token {leader.token}" if leader else "nobody leads")
+            self.note(f"{leader.identity} is the leader with token {leader.token}" if leader else "there is no leader")
 
     def state(self) -> dict[str, object]:
         """Return everything that the page shows."""
-        instances = [one.state() for one in self.instances.values()]
+        instances = [instance.state() for instance in self.instances.values()]
         return {"ttl": TTL, "leader": self.leader, "instances": instances, "log": list(self.log)}
 
 
@@ -169,7 +170,7 @@ async def page(_: web.Request) -> web.FileResponse:
 
 
 async def events(request: web.Request) -> web.StreamResponse:
-    """Send events to the page: the current state at once, then after each change, and at least every 250 ms."""
+    """Send events to the page: the current state first, then after each change, and at least every 250 ms."""
     service = request.app[SERVICE]
     stream = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
     await stream.prepare(request)
@@ -185,30 +186,30 @@ async def events(request: web.Request) -> web.StreamResponse:
 async def act(request: web.Request) -> web.Response:
     """Handle a button: kill an instance, restart it, or ask the leader to step down."""
     service, what = request.app[SERVICE], request.match_info["what"]
-    one = service.instances.get(request.match_info["identity"])
-    if one is None:
+    instance = service.instances.get(request.match_info["identity"])
+    if instance is None:
         raise web.HTTPNotFound(text="there is no such instance")
-    if what == "kill" and one.process is not None:
-        one.process.kill()
-    elif what == "restart" and one.process is None:
-        one.again.set()
-    elif what == "step-down" and service.leader == one.identity:
-        service.note(f"{one.identity} is asked to step down")
+    if what == "kill" and instance.process is not None:
+        instance.process.kill()
+    elif what == "restart" and instance.process is None:
+        instance.restart.set()
+    elif what == "step-down" and service.leader == instance.identity:
+        service.note(f"{instance.identity} is asked to step down")
         try:
             await Elector(request.app[REDIS], NAME).request_step_down()
         except AioelectError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from error
     else:
-        raise web.HTTPConflict(text=f"{what}: not now")
+        raise web.HTTPConflict(text=f"{what} is not possible in this instance's current state")
     return web.Response(status=204)
 
 
 async def run_service(app: web.Application) -> AsyncIterator[None]:
-    """Run the instances and follow who leads, while the app runs."""
+    """Run the instances and track the leader for as long as the application runs."""
     redis = app[REDIS] = connect()
     service = app[SERVICE] = Service()
-    jobs: list[Awaitable[None]] = [service.follow(redis), *(one.keep_running() for one in service.instances.values())]
-    tasks = [asyncio.ensure_future(job) for job in jobs]
+    tasks = [asyncio.create_task(instance.keep_running()) for instance in service.instances.values()]
+    tasks.append(asyncio.create_task(service.follow(redis)))
     try:
         yield
     finally:

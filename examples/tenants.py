@@ -1,8 +1,9 @@
-"""Each tenant gets a report on its own schedule. The table is the source of truth, and every instance follows it.
+"""Send each tenant a report on its own schedule. Every instance reads the schedules from a database table.
 
     python examples/tenants.py [tenants.db]
 
-Start it in two terminals, and change the table in a third. Each report is sent by one instance.
+This needs the `cron` extra. Start the program in two terminals, and change the table in a third terminal. Each report
+is sent by one instance.
 
     sqlite3 tenants.db "INSERT INTO tenants VALUES ('acme', '*/5 * * * * *')"
     sqlite3 tenants.db "UPDATE tenants SET cron = '@hourly' WHERE id = 'acme'"
@@ -25,7 +26,7 @@ EVERY = float(os.environ.get("EVERY", "5"))
 
 
 async def send_report(tenant: str, run: Run) -> None:
-    """Replace this with your own job. It is repeated after a crash, so make it safe to repeat."""
+    """Replace this with your own job. A run is repeated after a crash, so the job should be idempotent."""
     print(f"report for {tenant}, due at {run.due:%H:%M:%S}", flush=True)
 
 
@@ -40,7 +41,7 @@ async def apply_changes(scheduler: Scheduler, old: dict[str, str], new: dict[str
     """Add, replace and remove the jobs of the tenants whose rows have changed."""
     for tenant, cron in new.items() - old.items():
         try:
-            scheduler.add(partial(send_report, tenant), Cron(cron), name=f"report-{tenant}")  # or replace it
+            scheduler.add(partial(send_report, tenant), Cron(cron), name=f"report-{tenant}")  # adds or replaces
             print(f"scheduled {tenant}: {cron}", flush=True)
         except ConfigurationError as error:  # one bad row must not stop the other tenants' reports
             print(f"ignored the row of {tenant}: {error}", flush=True)
@@ -54,7 +55,7 @@ async def apply_changes(scheduler: Scheduler, old: dict[str, str], new: dict[str
 
 
 async def main(path: str) -> None:
-    """Follow the table until the process is stopped."""
+    """Keep the scheduler's jobs in sync with the table until the process is stopped."""
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)

@@ -21,8 +21,8 @@ async def test_demo_runs_all_steps_and_cleans_up(shell: Shell, tmp_path: Path) -
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("moment", "number"), [("does job 1", signal.SIGINT), ("SIGSTOP to A", signal.SIGKILL)])
-async def test_leaves_nothing_behind(shell: Shell, tmp_path: Path, moment: str, number: int) -> None:
+@pytest.mark.parametrize(("moment", "number"), [("runs job 1", signal.SIGINT), ("SIGSTOP to A", signal.SIGKILL)])
+async def test_interrupted_demo_cleans_up(shell: Shell, tmp_path: Path, moment: str, number: int) -> None:
     demo = shell.aioelect("demo", TMPDIR=str(tmp_path))
     await demo.says(moment, 180)
     demo.process.send_signal(number)

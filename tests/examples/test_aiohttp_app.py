@@ -8,7 +8,7 @@ from support.servers import free_port
 
 
 @pytest.mark.full
-async def test_hand_over_on_sigterm(shell: Shell) -> None:
+async def test_sigterm_hands_leadership_to_the_other_instance(shell: Shell) -> None:
     first = shell.example("aiohttp_app.py", str(free_port()), TTL="600")
     await first.says("with token")
     port = free_port()

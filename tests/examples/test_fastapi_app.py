@@ -1,4 +1,7 @@
-"""Tests to copy: the app runs on a memory store and SQLite. They need pytest-asyncio with `asyncio_mode = "auto"`."""
+"""Tests that you can copy for your own application. They use a memory store and SQLite instead of servers.
+
+They need pytest-asyncio with `asyncio_mode = "auto"`.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -33,7 +36,7 @@ async def client(sessions: Sessions) -> AsyncIterator[AsyncClient]:
     app.dependency_overrides = {}
 
 
-async def test_order_is_paid_once(client: AsyncClient) -> None:
+async def test_concurrent_payments_pay_an_order_only_once(client: AsyncClient) -> None:
     await client.post("/orders?total=100")
 
     responses = await asyncio.gather(*(client.post("/orders/1/pay?amount=100") for _ in range(3)))
@@ -41,9 +44,9 @@ async def test_order_is_paid_once(client: AsyncClient) -> None:
     assert sorted(response.status_code for response in responses) == [200, 400, 400]
 
 
-async def test_late_payment_is_refused(client: AsyncClient, sessions: Sessions) -> None:
+async def test_payment_with_a_stale_token_is_rejected(client: AsyncClient, sessions: Sessions) -> None:
     await client.post("/orders?total=100")
-    await PostgresGuard(sessions).admit("order:1", 1000)  # a newer holder has been here
+    await PostgresGuard(sessions).admit("order:1", 1000)  # simulates a write by a newer holder
 
     response = await client.post("/orders/1/pay?amount=100")
 

@@ -14,7 +14,9 @@ from support.wait import eventually
 
 
 @pytest.mark.timeout(180)
-async def test_payments_and_hand_over(server: Server, postgres: str, pytestconfig: pytest.Config) -> None:
+async def test_workers_serialize_payments_and_hand_over_leadership(
+    server: Server, postgres: str, pytestconfig: pytest.Config
+) -> None:
     port = free_port()
     env = {**os.environ, "REDIS_URL": server.url, "DATABASE_URL": postgres.replace("://", "+asyncpg://")}
     command = f"-m uvicorn --app-dir examples fastapi_app:app --workers 2 --timeout-worker-healthcheck 60 --port {port}"

@@ -12,17 +12,19 @@ from support.wait import eventually
 
 @pytest.mark.full
 @pytest.mark.timeout(120)
-async def test_each_job_is_done_once(shell: Shell, tmp_path: Path) -> None:
+async def test_each_job_is_finished_once_despite_a_crash(shell: Shell, tmp_path: Path) -> None:
     instances = [shell.example("job_table.py", TTL="8", EVERY="2") for _ in range(3)]
     for instance in instances:
-        await instance.says("campaigns")
-    first = await eventually(lambda: next((one for one in instances if "runs job" in one.out), None), PATIENCE)
+        await instance.says("started")
+    first = await eventually(lambda: next((one for one in instances if "running job" in one.out), None), PATIENCE)
     first.process.kill()
     instances.remove(first)
-    second = await eventually(lambda: next((one for one in instances if "leads" in one.out), None), PATIENCE)
+    second = await eventually(
+        lambda: next((one for one in instances if "became the leader" in one.out), None), PATIENCE
+    )
     second.process.terminate()
     assert await second.exited() == 0
-    assert second.out.count("runs job") == second.out.count("ran job")
+    assert second.out.count("running job") == second.out.count("finished job")
 
     with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=30)) as db:
         await eventually(lambda: not db.execute("SELECT * FROM jobs WHERE done IS NULL").fetchall(), PATIENCE)

@@ -19,10 +19,10 @@ async def next_leader(client: httpx.AsyncClient, after: str | None) -> str:
 
 @pytest.mark.full
 @pytest.mark.timeout(120)
-async def test_buttons(shell: Shell) -> None:
+async def test_kill_and_step_down_buttons_change_the_leader(shell: Shell) -> None:
     port = free_port()
     live = shell.example("live.py", str(port), TTL="9", RESTART="600")
-    await live.says("leads with token")
+    await live.says("is the leader with token")
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=30, trust_env=False) as client:
         assert "kill -9" in (await client.get("/")).text
         first = await next_leader(client, None)

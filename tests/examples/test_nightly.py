@@ -12,7 +12,7 @@ from support.wait import eventually
 EXAMPLE = Path(__file__).parents[2] / "examples" / "nightly.py"
 
 
-async def test_another_instance_starts_over(server: Server, redis: Redis) -> None:
+async def test_another_instance_repeats_the_run_after_a_crash(server: Server, redis: Redis) -> None:
     def instance(**env: str) -> Child:
         script = "import runpy; runpy.run_path(sys.argv[1], run_name='__main__')"
         return Child(script, [str(EXAMPLE)], {"REDIS_URL": server.url, **env})

@@ -8,12 +8,12 @@ from support.wait import eventually
 
 
 def held(instance: Command) -> int:
-    return instance.out.count("consumed here") - instance.out.count("let go")
+    return instance.out.count("acquired") - instance.out.count(": stopped")
 
 
 @pytest.mark.full
 @pytest.mark.timeout(150)
-async def test_orders_survive_a_crash(shell: Shell, server: Server) -> None:
+async def test_orders_are_processed_once_and_in_order_despite_a_crash(shell: Shell, server: Server) -> None:
     def done(partition: int) -> list[int]:
         return [int(text.split()[1]) for text in server.call("LRANGE", f"example:{{orders:{partition}}}:done", 0, -1)]
 

@@ -1,1 +1,1 @@
-"""`aioelect demo`. `story.py` has the steps; `worker.py` and `pod.py` are the programs that it starts and signals."""
+"""`aioelect demo`. `story.py` defines the steps, and runs `worker.py` and `pod.py` as child processes."""

@@ -1,4 +1,4 @@
-"""The demo's child processes. They read their settings from stdin, and report in lines of JSON."""
+"""The demo's child processes. They read their settings from stdin, and write events to stdout as lines of JSON."""
 
 import asyncio
 import json
@@ -21,11 +21,11 @@ _COLOURS = {"A": "cyan", "B": "magenta", "C": "yellow"}
 
 
 class StepFailed(click.ClickException):
-    """A step of the demo didn't go as it should."""
+    """A step of the demo did not have the expected result."""
 
 
 class Report(NamedTuple):
-    """What a process has said. `at` is from `time.monotonic()`, which all processes share."""
+    """An event that a child process has reported. `at` is from `time.monotonic()`, which all processes share."""
 
     who: str
     event: str
@@ -35,18 +35,18 @@ class Report(NamedTuple):
 
 
 def report(event: str, text: str = "", token: int = 0) -> None:
-    """In a child: report to the demo."""
+    """Send an event to the demo. This is called in a child process."""
     click.echo(json.dumps([event, time.monotonic(), text, token]))
 
 
 def run(main: Callable[..., Coroutine[None, None, None]]) -> None:
-    """In a child: wait for the settings, and run `main` with them."""
+    """Wait for the settings, and pass them to `main`. This is the entry point of a child process."""
     report("ready")
     asyncio.run(main(**json.loads(sys.stdin.readline())))
 
 
 class Processes:
-    """Processes that run the same module. Each is named by a letter, and ends with the workspace."""
+    """Child processes that run the same module. Each is named by a letter, and is killed when the workspace closes."""
 
     def __init__(self, module: str, letters: str, workspace: Workspace) -> None:
         self._workspace = workspace
@@ -58,22 +58,22 @@ class Processes:
         self._began = time.monotonic()
 
     def send(self, who: str, **settings: object) -> None:
-        """Write a line to a process."""
+        """Write the settings to the stdin of a process, as one line of JSON."""
         stdin = self._processes[who].stdin
         assert stdin is not None
-        with suppress(BrokenPipeError):  # `wait_for` reports its end
+        with suppress(BrokenPipeError):  # the process has exited, which `wait_for` will report
             stdin.write(json.dumps(settings).encode() + b"\n")
 
     def send_signal(self, who: str, number: signal.Signals) -> float:
-        """Signal a process, and return the time just before."""
+        """Send a signal to a process, and return the time just before it was sent."""
         sent_at = time.monotonic()
         self._processes[who].send_signal(number)
         self._print(sent_at, " ", click.style(f"{number.name} to {who}", fg="red", bold=True))
         return sent_at
 
     def wait_for(self, event: str, letters: str, *, since: float = 0.0) -> Report:
-        """Print reports until one of these processes has reported the event."""
-        give_up_at = time.monotonic() + _TIMEOUT
+        """Print reports until one of the processes in `letters` has reported the event, and return that report."""
+        deadline = time.monotonic() + _TIMEOUT
         with suppress(queue.Empty):
             while True:
                 for found in self._reports:
@@ -81,12 +81,12 @@ class Processes:
                         return found
                 if set(letters) <= self.who_reported("ended"):
                     break
-                new = self._incoming.get(timeout=max(0.0, give_up_at - time.monotonic()))
+                new = self._incoming.get(timeout=max(0.0, deadline - time.monotonic()))
                 self._reports.append(new)
                 if new.text:
                     self._print(new.at, new.who, new.text)
         logs = "".join((self._workspace.folder / f"{who}.log").read_text()[-500:] for who in letters)
-        raise StepFailed(f"{', '.join(letters)} never reported {event!r}\n{logs}".strip())
+        raise StepFailed(f"{', '.join(letters)} did not report the event {event!r}\n{logs}".strip())
 
     def who_reported(self, event: str) -> set[str]:
         """Return the processes that have reported an event so far."""

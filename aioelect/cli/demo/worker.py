@@ -1,4 +1,4 @@
-"""One instance of a service with leader election."""
+"""A child process that represents one instance of a service with leader election."""
 
 import asyncio
 import os
@@ -10,13 +10,13 @@ from aioelect.cli.demo.processes import report, run
 
 
 async def work(term: Term) -> None:
-    """Do what only the leader may do."""
-    report("elected", f"leads, with token {term.token}", term.token)
+    """Run a job every half second while this instance is the leader."""
+    report("elected", f"is the leader, with token {term.token}", term.token)
     try:
         job = 0
         async for _ in term.every(0.5):
             job += 1
-            report(f"job {job}", f"does job {job}")
+            report(f"job {job}", f"runs job {job}")
     finally:
         report("stopped", "has stopped its work")
 
@@ -26,7 +26,7 @@ async def main(url: str, name: str, ttl: float) -> None:
     async with open_store(url) as store:
         elector = Elector(store, name, ttl=ttl)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, elector.stop)
-        report("campaigns", f"campaigns (process {os.getpid()})")
+        report("started", f"started (process {os.getpid()})")
         await elector.run(work)
 
 
