@@ -1,0 +1,124 @@
+"""Run `aioelect demo`, and draw the README's timeline from its output.
+
+This needs matplotlib, which is in the `bench` dependency group:
+
+    .venv-bench/bin/python scripts/timeline.py
+"""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from matplotlib import rc_context
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+OUTPUT = Path(__file__).resolve().parent.parent / "docs/timeline.svg"
+EVENT = re.compile(r"^ *(\d+\.\d+) s  (.)  (.+)$", re.MULTILINE)
+
+# The background is transparent, so each colour must be readable on both white and black.
+GREY, TEAL, RED = "#737b85", "#0f8b7f", "#e5484d"
+STYLE = {
+    "font.family": "sans-serif",
+    "font.sans-serif": ["Helvetica", "Arial", "Liberation Sans", "DejaVu Sans"],
+    "font.size": 11,
+    "svg.fonttype": "none",
+    "svg.hashsalt": "timeline",
+    **dict.fromkeys(["text.color", "axes.edgecolor", "xtick.color", "ytick.color"], GREY),
+}
+
+
+class Event(NamedTuple):
+    """A line of the demo's output. `at` is in seconds since the start of the step."""
+
+    at: float
+    process: str
+    text: str
+
+
+def run_demo() -> tuple[list[Event], list[Event]]:
+    """Return the events of the election (steps 1 to 3) and of the fenced write (step 5)."""
+    command = [Path(sys.executable).with_name("aioelect"), "demo"]
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout  # noqa: S603
+    if "machine is busy" in output:
+        sys.exit("The demo had to repeat a step. Run this script again when the machine is idle.")
+    election, _, fenced = re.split(r"^[45]  .+$", output, flags=re.MULTILINE)
+    return parse(election), parse(fenced)
+
+
+def parse(output: str) -> list[Event]:
+    """Return the events in a part of the demo's output."""
+    return [Event(float(at), process, text) for at, process, text in EVENT.findall(output)]
+
+
+def find(events: list[Event], text: str) -> list[Event]:
+    """Return the events that contain a text."""
+    return [event for event in events if text in event.text]
+
+
+def draw_election(axes: Axes, events: list[Event]) -> None:
+    """Draw three leaders in a row: the first is shut down, and the second is killed."""
+    first, second, third = find(events, "is the leader")
+    (sigterm,), (sigkill,), (stopped,) = find(events, "SIGTERM"), find(events, "SIGKILL"), find(events, "has stopped")
+    end = events[-1].at
+    set_up(axes, "Leader election, with a ttl of 3 s", [first.process, second.process, third.process], end)
+
+    for row, (elected, until) in enumerate([(first, stopped.at), (second, sigkill.at), (third, end)]):
+        axes.plot([0, elected.at], [row, row], color=GREY, linestyle=":", linewidth=1.2)
+        bar(axes, row, elected.at, until, "leader")
+    mark(axes, 0, sigterm.at, "o", GREY, f"SIGTERM: handover in {(second.at - sigterm.at) * 1000:.0f} ms")
+    mark(axes, 1, sigkill.at, "X", RED, f"kill -9: takeover in {third.at - sigkill.at:.1f} s, when the lock expires")
+
+
+def draw_late_write(axes: Axes, events: list[Event]) -> None:
+    """Draw a holder that is paused, and whose write is rejected after it resumes."""
+    first, second = find(events, "acquired the lock")
+    (paused,), (resumed,) = find(events, "SIGSTOP"), find(events, "SIGCONT")
+    (accepted,), (rejected,) = find(events, "qty = 95: 1 row"), find(events, "qty = 120: 0 rows")
+    set_up(axes, "A fenced lock, with a ttl of 0.3 s", [first.process, second.process], 1.45 * rejected.at)
+
+    bar(axes, 0, first.at, paused.at, "holds the lock")
+    bar(axes, 0, paused.at, resumed.at, "paused, and its lock expires", filled=False)
+    mark(axes, 0, rejected.at, "X", RED, "late write is rejected")
+    axes.plot([paused.at, second.at], [1, 1], color=GREY, linestyle=":", linewidth=1.2)
+    mark(axes, 1, accepted.at, "o", TEAL, "acquires the lock with a higher token, and writes")
+
+
+def set_up(axes: Axes, title: str, processes: list[str], end: float) -> None:
+    """Give each process a row, on a time axis from 0 to `end` seconds."""
+    axes.set_title(title, loc="left", fontsize=12, fontweight="bold")
+    axes.set(xlim=(0, end), ylim=(len(processes) - 0.4, -0.5))
+    axes.set_yticks(range(len(processes)), [f"process {process}" for process in processes])
+    axes.tick_params(axis="y", length=0)
+    axes.tick_params(axis="x", labelsize=9)
+    axes.xaxis.set_major_formatter("{x:g} s")
+    axes.spines[["left", "right", "top"]].set_visible(False)
+
+
+def bar(axes: Axes, row: int, start: float, end: float, label: str, *, filled: bool = True) -> None:
+    """Draw a labelled period."""
+    axes.barh(row, end - start, left=start, height=0.72, color=TEAL if filled else GREY, alpha=1 if filled else 0.16)
+    axes.text((start + end) / 2, row, label, ha="center", va="center_baseline", color="white" if filled else GREY)
+
+
+def mark(axes: Axes, row: int, at: float, marker: str, color: str, label: str) -> None:
+    """Draw a moment, with its label on the right."""
+    axes.plot(at, row, marker=marker, color=color, markersize=11, markeredgecolor="white", markeredgewidth=0.8)
+    axes.annotate(label, (at, row), xytext=(10, 0), textcoords="offset points", va="center_baseline", color=color)
+
+
+def main() -> None:
+    """Write the picture."""
+    election, late_write = run_demo()
+    with rc_context(STYLE):
+        figure = Figure(figsize=(8.4, 3.1), layout="constrained")
+        top, bottom = figure.subplots(2, height_ratios=[3, 2])
+        draw_election(top, election)
+        draw_late_write(bottom, late_write)
+        figure.savefig(OUTPUT, transparent=True, metadata={"Date": None})
+
+
+if __name__ == "__main__":
+    main()
