@@ -2,18 +2,19 @@
 
 import asyncio
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import asyncpg
 
-from aioelect._core.store import Claim, Granted, Held, Hint, Holder
+from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import StoreRejected
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.postgres.background import result_of
 from aioelect.stores.postgres.database import POOL_SIZE, Database
+from aioelect.stores.postgres.diagnosis import diagnose_advisory_locks
 from aioelect.stores.postgres.dsn import connect_arguments
 from aioelect.stores.postgres.errors import translated
 from aioelect.stores.postgres.pool import Pool
@@ -24,7 +25,7 @@ _GIVE_WAY = 0.25  # seconds for which a process lets others go first
 
 # With $2, this also tells the holder that somebody is waiting. Holders of version 0.2 listen to a channel per key.
 _HOLDER = """
-    SELECT application_name,
+    SELECT application_name, backend_start,
         CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END,
         CASE WHEN $2 THEN pg_notify('aioelect.wanted.' || $1::bigint, '') END
     FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
@@ -113,8 +114,17 @@ class AdvisoryStore:
         return True
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """Return the holder. Its identity is the session's `application_name`, at most 63 ASCII characters."""
+        """Return the current holder, or None if the lock is free.
+
+        The identity is the `application_name` of the holder's session, which is limited to 63 ASCII characters. `since`
+        is the time at which that session was opened, normally a few milliseconds before the lock was acquired. It is
+        None if the session belongs to another role, unless your role is a member of `pg_read_all_stats`.
+        """
         return await self._holder(name, timeout, wanted=False)
+
+    async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
+        with self._databases.use() as database:
+            return await diagnose_advisory_locks(database, timeout)
 
     @contextmanager
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> Iterator[None]:
@@ -130,7 +140,7 @@ class AdvisoryStore:
         with self._databases.use() as database:
             rows = await database.fetch(_HOLDER, self._key(name), wanted, timeout=timeout, name=name)
             _reject_pooler(database)
-        return Holder(rows[0]["application_name"] or None, None, None) if rows else None
+        return Holder(rows[0]["application_name"] or None, None, None, since=rows[0]["backend_start"]) if rows else None
 
     async def _try_lock(self, claim: Claim, timeout: float) -> Granted | Held:
         with ExitStack() as stack:

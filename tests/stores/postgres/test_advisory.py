@@ -1,6 +1,7 @@
 """What is special about `AdvisoryStore`. See also ../test_contract.py and ../../guarantees."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import asyncpg
 import pytest
@@ -108,6 +109,17 @@ async def test_locks_are_scoped_by_database_and_prefix(shared_postgres: Postgres
         for other in AdvisoryStore(postgres, prefix="other"), AdvisoryStore(shared_postgres.url):
             async with Lease(other, "a", ttl=LONG):
                 pass
+
+
+async def test_start_time_belongs_to_the_current_term_and_survives_renewals(postgres: str) -> None:
+    store = AdvisoryStore(postgres)
+    for _ in range(2):
+        started = datetime.now(UTC)
+        async with FencedLock(store, "a", ttl=LONG) as term:
+            acquired = datetime.now(UTC)
+            await term.renew()
+            holder = await store.holder("a", timeout=TIMEOUT)
+            assert holder and holder.since and started <= holder.since <= acquired
 
 
 async def test_election_works_without_metadata(postgres: str) -> None:

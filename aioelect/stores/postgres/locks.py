@@ -1,0 +1,72 @@
+"""Acquires, renews and releases the rows of locks and semaphores."""
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from aioelect._core.permits import permit_name
+from aioelect._core.store import Claim, Granted, Held, Hint
+from aioelect._util import clock
+from aioelect.stores.postgres.schema import Schema
+
+_ACQUIRE = "SELECT * FROM {schema}.acquire_any($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
+_RENEW = "SELECT {schema}.renew($1, $2, $3, $4)"
+_RELEASE = "SELECT {schema}.release_any($1, $2, $3, $4, $5, $6, $7)"
+
+
+class Locks:
+    """Implements `Locking` for one claim on a semaphore or, if `permits` is 0, for all plain locks and elections."""
+
+    def __init__(self, schema: Schema, permits: int = 0) -> None:
+        self._schema = schema
+        self._permits = permits
+        self._permit = 0
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        schema = self._schema
+        with schema.connections.use() as connections:
+            connections.renewals.pool.warm_up()  # On a slow server, the first renewal would have no time to connect.
+        term = _digest(claim), claim.ttl, claim.identity, claim.metadata, claim.announce
+        args = claim.name, self._permits, *term, claim.waiter, queue, schema.highest_token, timeout
+        [(token, permit, holder, remaining)] = await schema.fetch(
+            _ACQUIRE, *args, timeout=timeout, name=claim.name, order=claim.waiter
+        )
+        if token is None:
+            return Held(remaining, holder)
+        schema.highest_token = max(schema.highest_token, token)
+        self._permit = permit
+        return Granted(token, permit)
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        deadline = clock.now() + timeout
+        name = permit_name(claim.name, self._permit) if self._permits else claim.name
+        args = name, _digest(claim), claim.ttl
+        with self._schema.connections.use() as connections:
+            if await connections.renewals.try_renew(*args, timeout):
+                return True
+        timeout = max(deadline - clock.now(), 0.001)
+        [(held,)] = await self._schema.fetch(_RENEW, *args, timeout, timeout=timeout, name=name)
+        return bool(held)
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        args = claim.name, self._permits, _digest(claim), claim.waiter, again, keep, timeout
+        [(held,)] = await self._schema.fetch(_RELEASE, *args, timeout=timeout, name=claim.name, order=claim.waiter)
+        return bool(held)
+
+    def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+        if waiter or self._permits:
+            return self._wait(name, hint, waiter or "")
+        return self._schema.observe(f"lock:{name}", hint)
+
+    @contextmanager
+    def _wait(self, name: str, hint: Hint, waiter: str) -> Iterator[None]:
+        with (
+            self._schema.connections.use() as connections,
+            connections.turns.watch(name, hint, waiter, semaphore=self._permits > 0),
+        ):
+            yield
+
+
+def _digest(claim: Claim) -> bytes:
+    """Return a hash of the owner value. The value itself is never sent, because the server may log query parameters."""
+    return hashlib.sha256(claim.owner.encode()).digest()
