@@ -2,16 +2,23 @@
 
 import asyncio
 from contextlib import AbstractContextManager
-from itertools import takewhile
+from typing import NamedTuple
 
 from aioelect._core import timing
 from aioelect._core.store import Claim, Granted, Held, Hint
 from aioelect._util import clock
 from aioelect.stores.etcd import wire
 from aioelect.stores.etcd.changes import Turn
-from aioelect.stores.etcd.keyspace import Keyspace, describe, identity_and_metadata
+from aioelect.stores.etcd.keyspace import Keyspace, describe, description_of
 from aioelect.stores.etcd.lease import Lease
 from aioelect.stores.etcd.wire import Json
+
+
+class _Place(NamedTuple):
+    """A waiter's place in a queue: the revision that created its key, and the keys that it is waiting behind."""
+
+    revision: int
+    turn: Turn
 
 
 class Locks:
@@ -20,7 +27,7 @@ class Locks:
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._leases: dict[Claim, Lease] = {}
-        self._turns: dict[tuple[str, str], Turn] = {}  # by name and waiter
+        self._places: dict[tuple[str, str], _Place] = {}  # by name and waiter
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         deadline, turn = clock.now() + timeout, self._keyspace.new_turn()
@@ -30,26 +37,27 @@ class Locks:
             lease = self._leases[claim] = await Lease.grant(self._keyspace, claim.ttl, deadline)
             reply = await self._keyspace.transact(self._enter(claim, lease, queue=queue), deadline)
 
-        [oldest], everybody, base = wire.ranges(reply)
-        self._turns.pop((claim.name, claim.waiter), None)
+        [oldest], entries, base = wire.ranges(reply)
+        self._places.pop((claim.name, claim.waiter), None)
         if oldest.lease == lease.id:
             return Granted(self._keyspace.token(oldest, base))
         if queue:
-            ahead = takewhile(lambda entry: entry.lease != lease.id, everybody)
-            turn.wait_behind((entry.key for entry in ahead), capacity=1)
-            self._turns[claim.name, claim.waiter] = turn
+            key = lease.key(self._folder(claim.name))
+            [revision] = (entry.created for entry in entries if entry.key == key)
+            turn.wait_behind((entry.key for entry in entries if entry.created < revision), capacity=1)
+            self._places[claim.name, claim.waiter] = _Place(revision, turn)
         else:
             self._leases.pop(claim, None)  # first, so that no later attempt uses a lease that is being revoked
             await lease.revoke(deadline)
         # Asking again renews the waiter's lease.
-        return Held(claim.ttl * timing.RENEW_AT, identity_and_metadata(oldest)[0])
+        return Held(claim.ttl * timing.RENEW_AT, description_of(oldest).identity)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         lease = self._leases.get(claim)
         return lease is not None and await lease.renew(self._folder(claim.name), clock.now() + timeout)
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        self._turns.pop((claim.name, claim.waiter), None)
+        self._places.pop((claim.name, claim.waiter), None)
         lease = self._leases.get(claim)
         if lease is None:
             return False
@@ -62,8 +70,8 @@ class Locks:
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
         def on_change(seconds: float) -> None:
-            turn = self._turns.get((name, waiter)) if waiter else None
-            if turn is None or turn.may_have_come():
+            place = self._places.get((name, waiter)) if waiter else None
+            if place is None or place.turn.may_have_come():
                 hint(seconds)
 
         return self._keyspace.watch([self._folder(name)], on_change, waiting=bool(waiter))
@@ -72,14 +80,21 @@ class Locks:
         return self._keyspace.path("locks", name)
 
     def _enter(self, claim: Claim, lease: Lease, *, queue: bool) -> list[Json]:
-        """Return the transaction that joins the queue, or without `queue` takes only a free lock, and reads it."""
+        """Return the transaction for one attempt. It creates or updates the claim's key, and then reads the queue."""
         folder = self._folder(claim.name)
-        key, everybody = lease.key(folder), wire.below(folder)
-        vacant = wire.is_empty(wire.one(key) if queue else everybody)
+        key, all_keys = lease.key(folder), wire.below(folder)
+        hold = wire.put(key, describe(claim, holding=True), lease.id)
+        promote = None
+        if place := self._places.get((claim.name, claim.waiter)):
+            # A waiter holds the lock as soon as its key is the oldest. This write only records the time, once.
+            reached_front = wire.modified_at(key, place.revision), wire.none_older_than(all_keys, place.revision)
+            promote = wire.when(reached_front, hold)
+        join = wire.put(key, describe(claim, holding=False), lease.id)
+        if_held = wire.when([wire.is_empty(wire.one(key))], join, otherwise=promote) if queue else promote
         return [
-            wire.when([vacant], wire.put(key, describe(claim), lease.id)),
+            wire.when([wire.is_empty(all_keys)], hold, otherwise=if_held),
             self._keyspace.create_base(),
-            wire.get_oldest(everybody),
-            wire.get_in_order(everybody),
+            wire.get_oldest(all_keys),
+            wire.get_in_order(all_keys),
             self._keyspace.get_base(),
         ]

@@ -71,6 +71,28 @@ async def test_waiters_are_served_in_order(etcd: Etcd) -> None:
     await asyncio.gather(kept.release(), term.release())
 
 
+async def test_forced_release_passes_the_permit_to_the_listed_waiter(etcd: Etcd) -> None:
+    store, holder = EtcdStore(etcd.urls), Claim("a", secrets.token_hex(16), LONG, "stuck", secrets.token_hex(8))
+    granted = await (permits := store.any_permit(1)).acquire(holder, queue=False, timeout=TIMEOUT)
+    assert isinstance(granted, Granted) and granted.token
+    waiter = asyncio.create_task(Semaphore(store, "a", permits=1, ttl=LONG, identity="pod-2").acquire())
+    await until_tickets(etcd, 2)
+    assert await store.waiters("a", timeout=TIMEOUT) == ["pod-2"]
+    assert await store.force_release("a#0", granted.token, timeout=TIMEOUT)
+    term = await asyncio.wait_for(waiter, TIMEOUT)
+    assert not await permits.renew(holder, timeout=TIMEOUT)
+    assert (successor := await store.holder("a#0", timeout=TIMEOUT)) and successor.since
+    assert await term.release()
+
+
+async def test_keys_of_version_0_2_have_an_identity_but_no_start_time(etcd: Etcd) -> None:
+    store = EtcdStore(etcd.urls)
+    for _ in range(2):
+        queue_as_version_0_2(etcd, "a")
+    assert (holder := await store.holder("a", timeout=TIMEOUT)) and (holder.identity, holder.since) == ("old", None)
+    assert await store.waiters("a", timeout=TIMEOUT) == ["old"]
+
+
 async def test_permit_stays_taken_for_the_minimum_hold(etcd: Etcd) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
