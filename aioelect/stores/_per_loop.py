@@ -1,4 +1,4 @@
-"""Connections belong to one event loop, but a store may be used in many."""
+"""Keeps a store's connections separately for each event loop, because a connection works only in its own loop."""
 
 import asyncio
 import weakref
@@ -10,14 +10,15 @@ from aioelect._util.tasks import Signal, spawn
 
 T = TypeVar("T")
 
-_shutdown_hooks: set[AsyncGenerator[None, None]] = set()  # the event loop holds its generators only weakly
+_shutdown_hooks: set[AsyncGenerator[None, None]] = set()  # The event loop keeps only weak references to generators.
 
 
 def on_loop_shutdown(callback: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
     """Await `callback` at the end of `asyncio.run()`, after all tasks have finished.
 
-    asyncio has no shutdown hook, and a task can't serve as one: all tasks are cancelled at once, while some of them
-    still have locks to release. However, the loop closes unfinished async generators after the last task has ended.
+    asyncio has no shutdown hook. A task can't be used instead, because all tasks are cancelled at the same time, while
+    some of them still need the connections to release their locks. This function therefore uses an async generator:
+    the loop closes unfinished generators after the last task has ended.
 
     Returns:
         A function that runs the callback early. Either way, the callback runs only once.
@@ -32,7 +33,7 @@ def on_loop_shutdown(callback: Callable[[], Awaitable[object]]) -> Callable[[], 
 
     generator = run_when_closed()
     _shutdown_hooks.add(generator)
-    with suppress(StopIteration):  # advancing the generator to its `yield` registers it with the running loop
+    with suppress(StopIteration):  # Advancing the generator to its `yield` registers it with the running loop.
         generator.asend(None).send(None)
     return generator.aclose
 
@@ -41,13 +42,13 @@ class PerLoop(Generic[T]):
     """Keeps one resource for each event loop.
 
     A resource is closed when it is idle, when `asyncio.run()` ends, and when this object is garbage-collected together
-    with its store. For the last of these to work, neither the resource nor `close` may refer to the store.
+    with its store. Garbage collection works only if neither the resource nor `close` refers to the store.
 
     Args:
-        make: returns a new resource, without I/O. If it doesn't refer to the store either, there is no reference cycle,
-            and the resource is closed as soon as the store is dropped.
-        close: closes a resource, promptly even if the server is silent. It must be safe to repeat.
-        idle: a resource is closed after one to two times this many seconds without use.
+        make: returns a new resource, without doing any I/O. If `make` doesn't refer to the store either, there is no
+            reference cycle, and the resource is closed as soon as the last reference to the store is dropped.
+        close: closes a resource. It must be idempotent, and must return promptly even if the server is unresponsive.
+        idle: the idle timeout in seconds. An unused resource is closed after at least `idle` and at most twice `idle`.
     """
 
     def __init__(self, make: Callable[[], T], close: Callable[[T], Awaitable[object]], *, idle: float = 10.0) -> None:
@@ -55,12 +56,13 @@ class PerLoop(Generic[T]):
         self._close = close
         self._idle = idle
         self._current: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
-        self._open: set[_Open[T]] = set()  # includes the retired resources
-        # Not at exit: an exit handler may still release a lock, and by then no host name can be looked up.
+        self._open: set[_Open[T]] = set()  # This includes retired resources.
+        # Don't run the finalizer at interpreter exit. An exit handler may still release a lock, and reconnecting would
+        # fail because host names can no longer be resolved at that point.
         weakref.finalize(self, _abandon_all, self._open).atexit = False
 
     def use(self) -> "_Open[T]":
-        """Return a context manager for the running loop's resource, which is not idle during the `with` block."""
+        """Return a context manager that provides the running loop's resource and keeps it from being closed as idle."""
         loop = asyncio.get_running_loop()
         if loop not in self._current:
             current, all_open = self._current, self._open  # `forget` must not keep `self` alive
@@ -80,19 +82,19 @@ class PerLoop(Generic[T]):
         return entry.resource if entry else None
 
     def retire(self, resource: T) -> None:
-        """Give later users a new resource. This one stays open until it is idle."""
+        """Make later calls of `use()` create a new resource. The retired resource stays open until it is idle."""
         if self.peek() is resource:
             del self._current[asyncio.get_running_loop()]
 
     async def aclose(self) -> None:
-        """Close the resources of the running loop. The next use makes a new one."""
+        """Close the resources of the running loop. The next call of `use()` creates a new resource."""
         for entry in self._open.copy():
             if entry.loop is asyncio.get_running_loop() and entry in self._open:
                 await entry.aclose()
 
 
 class _Open(Generic[T]):
-    """An open resource. It counts its users, and closes itself when it has had none for a while."""
+    """An open resource. It counts its users, and closes itself after it has been unused for the idle timeout."""
 
     def __init__(
         self, resource: T, close: Callable[[T], Awaitable[object]], idle: float, on_close: Callable[[], None]
@@ -132,7 +134,7 @@ class _Open(Generic[T]):
             self._idle_task.cancel()
         try:
             await self._close(self.resource)
-        except asyncio.CancelledError:  # `asyncio.run()` may be ending, and nobody else would finish this
+        except asyncio.CancelledError:  # `asyncio.run()` may be ending, so this is the last chance to close.
             await self._close(self.resource)
             raise
 

@@ -1,4 +1,4 @@
-"""When the connections of a store are closed."""
+"""`PerLoop` closes a store's connections when they are idle, when the store is dropped, and when the loop ends."""
 
 import asyncio
 

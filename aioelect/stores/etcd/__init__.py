@@ -1,4 +1,4 @@
-"""The store on etcd."""
+"""The etcd store."""
 
 from aioelect.stores.etcd.store import EtcdStore
 

@@ -12,29 +12,29 @@ from aioelect.stores.etcd.errors import translated
 from aioelect.stores.etcd.member import Member
 from aioelect.stores.etcd.wire import Json, below, one
 
-_RENEWALS = 32  # in flight at a time; the core limits all other requests
-_SILENT_AFTER = 1 / 4  # of a request's timeout
+_RENEWALS = 32  # The maximum number of renewals in flight. The core limits all other requests.
+_SILENT_AFTER = 1 / 4  # A member is considered unresponsive after this fraction of a request's timeout.
 _PROBE_TIMEOUT = 20.0
 
 
 class Gateway:
-    """The requests of one store in one event loop. It stays with one member until that member fails.
+    """Sends the requests of one store in one event loop. It uses the same member until that member fails.
 
     Attributes:
-        changes: the one stream of changes below `prefix`, which all watchers share.
+        changes: the stream of changes to the keys under `prefix`. All watchers share this stream.
     """
 
     def __init__(self, members: Sequence[Member], prefix: str) -> None:
         self.changes = Changes(self._listen)
-        self._members = list(members)  # the first is in use
+        self._members = list(members)  # The first member is the one in use.
         self._prefix = prefix
         self._renewals = asyncio.Semaphore(_RENEWALS)
         self._stream: asyncio.Task[None] | None = None
 
     async def call(self, path: str, body: Json, deadline: float, *, once: bool = False) -> Json:
-        """Return the first reply of any member. With `once`, ask only one member.
+        """Send a request, and return the first reply from any member. With `once`, send it to only one member.
 
-        A silent member may be dead or merely slow, so its request stays open while the next member is asked.
+        An unresponsive member may be dead or only slow, so its request stays open while the next member is tried.
         """
         sent_at = waiting_since = clock.now()
         silence = (deadline - sent_at) * _SILENT_AFTER
@@ -43,7 +43,7 @@ class Gateway:
         first = untried[0]
         try:
             while (left := deadline - clock.now()) > 0:
-                # A member that answers other requests is busy, and asking twice would only add to the load.
+                # A member that responds to other requests is only busy, and a second request would add to the load.
                 if untried and all(member.is_silent(path, waiting_since) for member in pending.values()):
                     member = untried.pop(0)
                     pending[spawn(member.request(path, body))] = member
@@ -55,9 +55,9 @@ class Gateway:
                 try:
                     reply = request.result()
                 except StoreUnavailable as error:
-                    if error.reason in ("expired", "full"):  # every member would say the same
+                    if error.reason in ("expired", "full"):  # Every member would return the same error.
                         raise
-                    self._leave(member)
+                    self._move_to_end(member)
                     if not pending and not untried:
                         raise
                 else:
@@ -66,8 +66,8 @@ class Gateway:
                     return reply
             for member in pending.values():
                 if member.is_silent(path, sent_at):
-                    self._leave(member)
-            raise StoreUnavailable("etcd didn't answer in time", reason="timeout")
+                    self._move_to_end(member)
+            raise StoreUnavailable("etcd didn't respond in time", reason="timeout")
         finally:
             for request in pending:
                 request.cancel()
@@ -76,14 +76,14 @@ class Gateway:
     async def renewal_slot(self, deadline: float) -> AsyncIterator[None]:
         """Limit the renewals in flight, so that thousands of locks don't open thousands of connections.
 
-        A silent renewal gives up its slot early. Otherwise, dead connections would block the second attempts.
+        A renewal that gets no reply frees its slot early. Otherwise, renewals on dead connections would block retries.
         """
         with translated():
             async with asyncio.timeout(deadline - clock.now()):
                 await self._renewals.acquire()
 
         def on_silence() -> None:
-            self._members[0].close_idle(since=sent_at)  # before the next renewal can pick one of them
+            self._members[0].close_idle(since=sent_at)  # The next renewal must not use a dead connection.
             timer.cancel()
             self._renewals.release()
 
@@ -102,7 +102,7 @@ class Gateway:
         for member in self._members.copy():
             await member.aclose()
 
-    def _leave(self, member: Member) -> None:
+    def _move_to_end(self, member: Member) -> None:
         if member is self._members[0]:
             self._members.append(self._members.pop(0))
             if self._stream:
@@ -110,10 +110,10 @@ class Gateway:
 
     def _switch_to(self, member: Member) -> None:
         while member is not self._members[0]:
-            self._leave(self._members[0])
+            self._move_to_end(self._members[0])
 
     async def _listen(self) -> None:
-        # This finds a member that works, and logs in.
+        # This request selects a working member, and logs in if necessary.
         await self.call("kv/range", one(f"{self._prefix}/"), clock.now() + _PROBE_TIMEOUT)
         request = {"create_request": below(self._prefix)}
         stream = self._stream = spawn(self._members[0].stream("watch", request, self.changes.dispatch))
@@ -126,7 +126,10 @@ class Gateway:
 
 
 async def _next_finished(pending: dict[asyncio.Task[Json], Member], timeout: float) -> asyncio.Task[Json] | None:
-    """Return a finished request. If all stay silent, close their members' idle connections, which may be dead too."""
+    """Return a finished request, or None after `timeout` seconds.
+
+    After a timeout, the idle connections to the unresponsive members are closed, because they may be dead too.
+    """
     began = clock.now()
     done, _ = await asyncio.wait(pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
     if done:

@@ -1,4 +1,7 @@
-"""Locks as in etcd's `concurrency.Mutex`: each claim puts a key on a lease, and the oldest key holds the name."""
+"""Locks that work like etcd's `concurrency.Mutex`.
+
+Each claim creates a key that is attached to its own lease. The claim with the oldest key holds the lock.
+"""
 
 import asyncio
 from contextlib import AbstractContextManager
@@ -47,9 +50,9 @@ class Locks:
             turn.wait_behind((entry.key for entry in entries if entry.created < revision), capacity=1)
             self._places[claim.name, claim.waiter] = _Place(revision, turn)
         else:
-            self._leases.pop(claim, None)  # first, so that no later attempt uses a lease that is being revoked
+            self._leases.pop(claim, None)  # Do this first, so that no later attempt uses the revoked lease.
             await lease.revoke(deadline)
-        # Asking again renews the waiter's lease.
+        # The next attempt renews the waiter's lease, so it must be made well within the ttl.
         return Held(claim.ttl * timing.RENEW_AT, description_of(oldest).identity)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
@@ -61,7 +64,7 @@ class Locks:
         lease = self._leases.get(claim)
         if lease is None:
             return False
-        # If this attempt fails, the next ones still need the lease.
+        # If this attempt fails, retries still need the lease, so keep it until it must have expired.
         forget = asyncio.get_running_loop().call_later(claim.ttl + timeout, self._leases.pop, claim, None)
         held = await lease.release([self._folder(claim.name)], keep, clock.now() + timeout)
         self._leases.pop(claim, None)

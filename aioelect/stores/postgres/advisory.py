@@ -1,4 +1,4 @@
-"""Locks as PostgreSQL's advisory locks. Each term has a session of its own, and ends with it."""
+"""A store that uses PostgreSQL's advisory locks. Each term has its own session, and ends when the session ends."""
 
 import asyncio
 import hashlib
@@ -21,9 +21,10 @@ from aioelect.stores.postgres.pool import Pool
 
 _CHANNEL = "aioelect.advisory"
 _WANTED = "aioelect.wanted"
-_GIVE_WAY = 0.25  # seconds for which a process lets others go first
+_REACQUIRE_DELAY = 0.25  # Seconds that a process waits after a release, so that other waiters can acquire the lock.
 
-# With $2, this also tells the holder that somebody is waiting. Holders of version 0.2 listen to a channel per key.
+# If $2 is true, this query also notifies the holder that another instance is waiting. The second notification is for
+# holders that run version 0.2, which listen on one channel per key.
 _HOLDER = """
     SELECT application_name, backend_start,
         CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END,
@@ -32,7 +33,8 @@ _HOLDER = """
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = $1
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
-# If the holder's machine vanishes, the server ends the session after 1.5 ttl. It must not do so sooner.
+# If the holder's machine becomes unreachable, these settings make the server end the session after 1.5 ttl. Ending it
+# any sooner could release the lock while the holder is still working.
 _SET_UP = """
     SELECT set_config(name, value, false) FROM (VALUES
         ('application_name', convert_from(decode('{identity_in_hex}', 'hex'), 'UTF8')),
@@ -45,16 +47,18 @@ _SET_UP = """
 
 
 class AdvisoryStore:
-    """PostgreSQL's advisory locks, for when you can't add a table. Needs the extra `postgres`.
+    """Uses PostgreSQL's advisory locks, for databases in which you can't create tables. Requires the `postgres` extra.
 
-    It promises less than `PostgresStore`. Each lock takes a connection, and is lost with it. A frozen process keeps its
-    locks, and `min_hold` ends with the process. There are no records and no metadata, and no fencing tokens unless you
-    give the lock `tokens=PostgresSequence(...)`. A pooler such as PgBouncer causes `StoreRejected`.
+    This store gives weaker guarantees than `PostgresStore`. Each held lock occupies a connection, and is lost if that
+    connection drops. A frozen process keeps its locks, and `min_hold` ends when the process exits.
+
+    Records, metadata and forced releases are not supported. For fencing tokens, pass `tokens=PostgresSequence(...)` to
+    the lock. If the URL points to a connection pooler such as PgBouncer, requests raise `StoreRejected`.
 
     Args:
-        dsn: a URL like "postgresql://user@host/database", with options as for libpq or SQLAlchemy.
-        prefix: keeps your names apart from those of other applications in the same database.
-        options: arguments for `asyncpg.connect()`.
+        dsn: a URL such as "postgresql://user@host/database", with the options of libpq or SQLAlchemy.
+        prefix: separates your locks from those of other applications that use the same database.
+        options: keyword arguments for `asyncpg.connect()`.
 
     Raises:
         ConfigurationError: If an argument is invalid, or the URL has a security option that asyncpg can't enforce.
@@ -69,28 +73,29 @@ class AdvisoryStore:
         self._prefix = validation.name("prefix", prefix)
         self._databases = PerLoop(partial(_AdvisoryDatabase, arguments), _AdvisoryDatabase.aclose)
         self._sessions: dict[Claim, _Session] = {}
-        self._give_way_until: dict[str, float] = {}
+        self._reacquire_after: dict[str, float] = {}
 
     def __repr__(self) -> str:
         return f"<AdvisoryStore prefix={self._prefix!r}>"
 
     @property
     def max_in_flight(self) -> int:
-        """The size of the connection pool. A renewal uses the connection of its lock."""
+        """The size of the connection pool. Renewals don't use the pool, because each lock has its own connection."""
         return POOL_SIZE
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         if claim.metadata not in (None, "{}"):
-            raise StoreRejected("advisory locks can't carry metadata: use PostgresStore", reason="configuration")
+            message = f"AdvisoryStore can't store the metadata of {claim.name!r}: remove it, or use PostgresStore"
+            raise StoreRejected(message, reason="configuration")
         if session := self._sessions.get(claim):
             await session.renew(timeout)
             return Granted(None, lost=session.ended)
-        if queue and (pause := self._give_way_until.get(claim.name, 0) - clock.now()) > 0:
+        if queue and (pause := self._reacquire_after.get(claim.name, 0) - clock.now()) > 0:
             return Held(pause)
-        # Waiters don't block in pg_advisory_lock(): a statement that runs for days would hold up VACUUM.
+        # Waiters poll instead of blocking in pg_advisory_lock(), because a long-running statement holds back VACUUM.
         deadline = clock.now() + timeout
         if holder := await self._holder(claim.name, timeout, wanted=queue):
-            return Held(max(claim.ttl / 10, 0.25), holder.identity)  # a crash sends no hint
+            return Held(max(claim.ttl / 10, 0.25), holder.identity)  # Poll, since a crash sends no notification.
         with translated(claim.name):
             async with asyncio.timeout(deadline - clock.now()):
                 return await self._try_lock(claim, deadline - clock.now())
@@ -105,8 +110,8 @@ class AdvisoryStore:
         if session is None:
             return False
         if session.wanted and not again:
-            self._give_way_until[claim.name] = clock.now() + keep + _GIVE_WAY
-            asyncio.get_running_loop().call_later(keep + _GIVE_WAY, self._give_way_until.pop, claim.name, None)
+            self._reacquire_after[claim.name] = clock.now() + keep + _REACQUIRE_DELAY
+            asyncio.get_running_loop().call_later(keep + _REACQUIRE_DELAY, self._reacquire_after.pop, claim.name, None)
         if keep:
             session.end_in(keep)
         else:
@@ -148,7 +153,7 @@ class AdvisoryStore:
             # Leave time for the reply. Otherwise a slow server would cost a new connection on every attempt.
             async with asyncio.timeout(max(timeout - 2 * database.pool.latency, timeout / 4)):
                 connection = await database.unused_sessions.detach(timeout)
-            stack.callback(connection.terminate)  # this also undoes an attempt whose reply we didn't get
+            stack.callback(connection.terminate)  # This also releases the lock if the reply was lost.
             session = _Session(database, connection, claim, self._key(claim.name))
             database.sessions[connection] = session
             stack.callback(database.sessions.pop, connection)
@@ -161,13 +166,16 @@ class AdvisoryStore:
         return Granted(None, lost=session.ended)
 
     def _key(self, name: str) -> int:
-        # Never change this: two versions would stop excluding each other.
+        # Never change this hash. Different versions of aioelect would no longer exclude each other.
         digest = hashlib.blake2b(f"advisory:{self._prefix}\0{name}".encode(), digest_size=8, person=b"lock").digest()
         return int.from_bytes(digest, signed=True)
 
 
 class _AdvisoryDatabase(Database):
-    """Also opens the connections for new locks. One that takes too long for its request serves the next attempt."""
+    """A `Database` that also opens the sessions for new locks.
+
+    If an attempt times out while its session is still connecting, the session is kept for the next attempt.
+    """
 
     def __init__(self, arguments: Mapping[str, object]) -> None:
         super().__init__(arguments, _CHANNEL)
@@ -188,7 +196,7 @@ class _AdvisoryDatabase(Database):
 
 
 class _Session:
-    """The connection of one lock. The server knows no ttl, so we close the connection when the ttl has run out."""
+    """The connection that holds one lock. Advisory locks never expire, so this class closes it when the ttl ends."""
 
     def __init__(self, database: Database, connection: asyncpg.Connection, claim: Claim, key: int) -> None:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -210,12 +218,12 @@ class _Session:
         return False
 
     async def renew(self, timeout: float) -> None:
-        # A timeout leaves the connection open: closing it would free the lock while the work still runs.
+        # A timeout leaves the connection open, because closing it would release the lock while the work is running.
         with translated(self._claim.name):
             async with asyncio.timeout(timeout):
                 while self._busy.locked():
-                    # If the earlier renewal is confirmed, this one is about to be cancelled. Sending it nevertheless
-                    # would delay the next renewal, since they all share one connection.
+                    # If the earlier renewal succeeds, the caller cancels this renewal, so pause to let that happen.
+                    # An unnecessary request would delay the next renewal, which has to use the same connection.
                     async with self._busy:
                         pass
                     await asyncio.sleep(timeout / 100)
@@ -254,5 +262,5 @@ class _Session:
 
 def _reject_pooler(database: Database) -> None:
     if database.behind_pooler:
-        message = "the DSN leads to a pooler such as PgBouncer, where several clients could hold one advisory lock"
-        raise StoreRejected(f"{message}: use PostgresStore, or connect to the server itself", reason="configuration")
+        message = "the DSN points to a pooler such as PgBouncer, where two clients could hold the same advisory lock"
+        raise StoreRejected(f"{message}: use PostgresStore, or connect to the server directly", reason="configuration")

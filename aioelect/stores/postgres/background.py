@@ -1,4 +1,7 @@
-"""Requests that outlive their callers. Cancelling a query in asyncpg would open a connection just to interrupt it."""
+"""Lets requests continue after their callers are cancelled.
+
+If a query itself were cancelled, asyncpg would open another connection just to interrupt it.
+"""
 
 import asyncio
 from collections.abc import Coroutine
@@ -10,7 +13,7 @@ T = TypeVar("T")
 
 
 class Background:
-    """Tasks that run until they finish or the store is closed, whether or not anybody still waits for them."""
+    """A set of tasks that run until they finish or the store is closed, even if no caller is waiting for them."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[object]] = set()
@@ -31,11 +34,11 @@ class Background:
     def _forget(self, task: asyncio.Task[object]) -> None:
         self._tasks.remove(task)
         if not task.cancelled():
-            task.exception()  # marks the exception as retrieved, since the caller may be gone
+            task.exception()  # Mark the exception as retrieved, since the caller may have stopped waiting.
 
 
 async def result_of(task: asyncio.Task[T]) -> T:
-    """Wait for a task. Unlike with `await task`, a cancellation doesn't propagate in either direction."""
+    """Return a task's result. Unlike `await task`, this never propagates a cancellation to or from the task."""
     await asyncio.wait({task})
     if task.cancelled():
         raise ConnectionAbortedError("the store was closed")

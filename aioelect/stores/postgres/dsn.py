@@ -1,7 +1,7 @@
-"""Translates the URLs that people use with libpq and SQLAlchemy into arguments for asyncpg.
+"""Translates libpq and SQLAlchemy URLs into arguments for asyncpg.
 
-asyncpg sends every option that it doesn't know to the server as a setting. The server rejects unknown settings, so an
-option that isn't listed here is either honoured or causes an error.
+asyncpg sends every option that it doesn't recognize to the server as a setting, and the server rejects unknown
+settings. An option that isn't listed here therefore either takes effect or causes an error, and is never ignored.
 """
 
 import ssl
@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlencode
 
 from aioelect.errors import ConfigurationError
 
-# These tune a driver or a socket. The store has its own timeouts, and replaces dead connections by itself.
+# Driver and socket options that are ignored, because the store has its own timeouts and replaces dead connections.
 _IGNORED = {
     "async_fallback",
     "client_encoding",
@@ -29,7 +29,8 @@ _IGNORED = {
     "tcp_user_timeout",
 }
 _VERIFY_INSTEAD = "authenticate the server with sslmode=verify-full and sslrootcert=system (or your CA file) instead"
-# asyncpg doesn't implement these. Each has the values that demand nothing, and advice for the other values.
+# Options that asyncpg doesn't implement. Each maps to the values that are safe to ignore, and to the advice that the
+# error message gives for any other value.
 _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
     "channel_binding": (("disable", "prefer"), _VERIFY_INSTEAD),
     "gssencmode": (("disable", "prefer"), _VERIFY_INSTEAD),
@@ -46,7 +47,7 @@ def connect_arguments(dsn: object, options: Mapping[str, object]) -> dict[str, o
     """Return the arguments for `asyncpg.connect()`. The keyword `options` take precedence over those in the URL."""
     scheme, _, rest = dsn.partition("://") if isinstance(dsn, str) else ("", "", "")
     if scheme.partition("+")[0] not in ("postgresql", "postgres"):  # SQLAlchemy's URLs name a driver after the "+"
-        raise _invalid("expected a str like 'postgresql://user@host/database'; the store opens its own connections")
+        raise _invalid("expected a URL string such as 'postgresql://user@host/database'")
     address, _, query_string = rest.partition("?")
     query = _parse_query(query_string)
     _remove_unsupported(query)
@@ -66,7 +67,9 @@ def _parse_query(query_string: str) -> dict[str, str]:
     try:
         query = parse_qs(query_string, strict_parsing=True)
     except ValueError:
-        raise _invalid("expected name=value options after the '?'; URL-encode the password") from None
+        raise _invalid(
+            "expected name=value options after the '?'; if the password contains '?', URL-encode it"
+        ) from None
     # SQLAlchemy lists several hosts by repeating the option.
     return {
         name: ",".join(values) if name == "host" else values[-1]
@@ -83,7 +86,7 @@ def _remove_unsupported(query: dict[str, str]) -> None:
 
 def _translate_tls(query: dict[str, str]) -> None:
     mode = query.pop("ssl", "").lower()
-    if mode in ("true", "1"):  # as with asyncpg's `ssl=True`, the certificate is verified unless sslmode says otherwise
+    if mode in ("true", "1"):  # As with asyncpg's `ssl=True`, verify the certificate unless sslmode is given.
         if "sslmode" not in query:
             query["sslmode"] = "verify-full"
             query.setdefault("sslrootcert", "system")
@@ -94,10 +97,11 @@ def _translate_tls(query: dict[str, str]) -> None:
         raise _invalid("the options ssl and sslmode contradict each other: remove one of them")
 
     if query.get("sslrootcert") == "system":
-        if query.setdefault("sslmode", "verify-full") != "verify-full":  # anybody can get a certificate from those CAs
+        # Anyone can obtain a certificate from a public CA, so the host name must be verified too.
+        if query.setdefault("sslmode", "verify-full") != "verify-full":
             raise _invalid("sslrootcert=system requires sslmode=verify-full")
         if not (ca_file := ssl.get_default_verify_paths().cafile):
-            raise _invalid("this system has no default CA file: set sslrootcert to the path of one")
+            raise _invalid("this system has no default CA file: set sslrootcert to the path of a CA file")
         query["sslrootcert"] = ca_file
 
 
@@ -109,4 +113,4 @@ def _pop_number(query: dict[str, str], name: str) -> float | None:
 
 
 def _invalid(problem: str) -> ConfigurationError:
-    return ConfigurationError(f"dsn: {problem}", reason="dsn")  # never quotes the URL, which may contain a password
+    return ConfigurationError(f"dsn: {problem}", reason="dsn")  # The URL is omitted: it may contain a password.

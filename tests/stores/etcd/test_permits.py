@@ -1,4 +1,4 @@
-"""Semaphores on etcd, and how locks and permits get along with version 0.2."""
+"""Semaphores on etcd, and the compatibility of locks and permits with version 0.2."""
 
 import asyncio
 import secrets
@@ -13,11 +13,11 @@ from support.proxy import Proxy
 from support.wait import eventually
 
 TIMEOUT = 20
-LONG = 300  # a ttl so long that only a hint can wake a waiter
+LONG = 300  # a ttl so long that only a notification can wake a waiter
 
 
 def semaphore(etcd: Etcd, permits: int, *, wait: float = TIMEOUT, min_hold: float = 0) -> Semaphore:
-    """Return the semaphore as a new instance sees it."""
+    """Return the semaphore with a new store, as a separate instance would create it."""
     return Semaphore(EtcdStore(etcd.urls), "a", permits=permits, ttl=LONG, wait=wait, min_hold=min_hold)
 
 
@@ -32,7 +32,7 @@ def queue_as_version_0_2(etcd: Etcd, name: str) -> str:
     return lease
 
 
-async def test_each_permit_has_one_holder_and_rising_tokens(etcd: Etcd) -> None:
+async def test_each_permit_has_one_holder_and_increasing_tokens(etcd: Etcd) -> None:
     held: set[int] = set()
     tokens: dict[int, list[int]] = defaultdict(list)
 
@@ -50,7 +50,7 @@ async def test_each_permit_has_one_holder_and_rising_tokens(etcd: Etcd) -> None:
     await eventually(lambda: (etcd.keys(), etcd.leases()) == (["aioelect/base"], []), TIMEOUT)
 
 
-async def test_concurrent_attempts_take_exactly_the_free_permits(etcd: Etcd) -> None:
+async def test_concurrent_attempts_acquire_exactly_the_free_permits(etcd: Etcd) -> None:
     attempts = [semaphore(etcd, 12, wait=0).acquire() for _ in range(20)]
     results = await asyncio.gather(*attempts, return_exceptions=True)
     terms = [result for result in results if not isinstance(result, BaseException)]
@@ -93,7 +93,7 @@ async def test_keys_of_version_0_2_have_an_identity_but_no_start_time(etcd: Etcd
     assert await store.waiters("a", timeout=TIMEOUT) == ["old"]
 
 
-async def test_permit_stays_taken_for_the_minimum_hold(etcd: Etcd) -> None:
+async def test_permit_stays_held_for_the_minimum_hold(etcd: Etcd) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     async with semaphore(etcd, 1, min_hold=3) as first:
@@ -116,7 +116,7 @@ async def test_larger_number_of_permits_applies_during_a_deploy(etcd: Etcd) -> N
         assert await term.release()
 
 
-async def test_delayed_attempt_takes_no_second_permit(etcd: Etcd) -> None:
+async def test_delayed_attempt_does_not_acquire_a_second_permit(etcd: Etcd) -> None:
     async with Proxy(etcd.members[0], raw=True) as proxy:
         permits = EtcdStore(f"http://127.0.0.1:{proxy.port}").any_permit(1000)
         claim = Claim("a", secrets.token_hex(16), LONG, "pod", secrets.token_hex(8))
@@ -142,7 +142,7 @@ async def test_release_undoes_an_attempt_whose_reply_was_lost(etcd: Etcd) -> Non
 
 
 @pytest.mark.parametrize("name", ["a", "a#0"])
-async def test_version_0_2_excludes_us_and_finds_our_key(etcd: Etcd, name: str) -> None:
+async def test_versions_0_2_and_0_3_exclude_each_other(etcd: Etcd, name: str) -> None:
     old = queue_as_version_0_2(etcd, name)
     lock = FencedLock(EtcdStore(etcd.urls), "a", ttl=LONG, wait=TIMEOUT) if name == "a" else semaphore(etcd, 1)
     waiter = asyncio.create_task(lock.acquire())

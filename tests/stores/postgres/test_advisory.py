@@ -1,4 +1,4 @@
-"""What is special about `AdvisoryStore`. See also ../test_contract.py and ../../guarantees."""
+"""Behaviour that is specific to `AdvisoryStore`. See also ../test_contract.py and ../../guarantees."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -35,26 +35,26 @@ def holders(url: str) -> list[int]:
 @pytest.mark.parametrize("shared", [1, 3])
 async def test_pgbouncer_is_rejected(postgres: str, shared: int) -> None:
     with pgbouncer(postgres, shared) as url:
-        tries = [Lease(AdvisoryStore(url), "a", ttl=LONG).acquire() for _ in range(3)]
-        for outcome in await asyncio.gather(*tries, return_exceptions=True):
+        attempts = [Lease(AdvisoryStore(url), "a", ttl=LONG).acquire() for _ in range(3)]
+        for outcome in await asyncio.gather(*attempts, return_exceptions=True):
             assert isinstance(outcome, StoreRejected) and "PostgresStore" in str(outcome)
         assert not holders(postgres)
 
 
-async def test_lost_connection_cancels_at_once(postgres: str) -> None:
+async def test_lost_connection_cancels_the_work_immediately(postgres: str) -> None:
     with pytest.raises(LeaseLost):
         async with asyncio.timeout(TIMEOUT), FencedLock(AdvisoryStore(postgres), "a", ttl=LONG):
             execute(postgres, "SELECT pg_terminate_backend(%s)", *holders(postgres))
             await asyncio.Event().wait()
 
 
-async def test_loss_before_the_token_starts_no_work(postgres: str) -> None:
+async def test_work_does_not_start_if_the_lock_is_lost_while_its_token_is_fetched(postgres: str) -> None:
     store = AdvisoryStore(postgres)
 
     async def tokens(name: str) -> int:
         await store.aclose()
         async with FencedLock(AdvisoryStore(postgres), name):
-            return 2  # higher than this holder's
+            return 2  # This token would be higher than the token of the current holder.
 
     with pytest.raises(StoreUnavailable):
         await FencedLock(store, "a", ttl=LONG, tokens=tokens).acquire()
@@ -71,7 +71,7 @@ async def test_slow_renewal_keeps_the_lock(postgres: str) -> None:
     assert holders(postgres)
 
 
-async def test_ends_without_renewal(postgres: str) -> None:
+async def test_lock_is_released_if_it_is_not_renewed(postgres: str) -> None:
     store, claim = AdvisoryStore(postgres), Claim("a", "0" * 32, 0.2, "pod", "0" * 16)
     await store.acquire(claim, queue=False, timeout=TIMEOUT)
     await eventually(lambda: not holders(postgres), TIMEOUT)

@@ -18,12 +18,18 @@ async def severities(store: PostgresStore | AdvisoryStore) -> dict[str, str]:
 
 
 async def test_diagnosis_creates_no_schema(postgres: str) -> None:
-    assert await severities(PostgresStore(postgres)) == {"persistence": "warning", "replicas": "note", "connections": "ok"}
+    assert await severities(PostgresStore(postgres)) == {
+        "persistence": "warning",
+        "replicas": "note",
+        "connections": "ok",
+    }
     assert execute(postgres, "SELECT to_regnamespace('aioelect')") == [(None,)]
 
 
 @pytest.mark.parametrize(("store_class", "severity"), [(PostgresStore, "note"), (AdvisoryStore, "error")])
-async def test_pooler_is_reported(postgres: str, store_class: type[PostgresStore | AdvisoryStore], severity: str) -> None:
+async def test_pooler_is_reported(
+    postgres: str, store_class: type[PostgresStore | AdvisoryStore], severity: str
+) -> None:
     with pgbouncer(postgres, 1) as url:
         assert (await severities(store_class(url)))["pooler"] == severity
 

@@ -1,4 +1,4 @@
-"""URL options, as the users of SQLAlchemy and libpq write them."""
+"""The stores accept the URL options of SQLAlchemy and libpq."""
 
 import os
 from collections.abc import Callable
@@ -56,7 +56,7 @@ async def test_required_tls_fails_on_a_server_without_it(postgres: str, option: 
         await connect(f"{postgres}?{option}")
 
 
-async def test_certificate_is_verified_if_the_url_says_so(
+async def test_certificate_is_verified_if_the_url_requires_it(
     make_postgres: Callable[..., Postgres], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, authority = make_postgres(), trustme.CA()

@@ -1,4 +1,4 @@
-"""Both stores keep working when the server is busy or slow, and their cost doesn't grow with the fleet."""
+"""Both stores keep working when the server is busy or slow, and their cost doesn't grow with more instances."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -44,18 +44,20 @@ async def hold(lock: FencedLock | Semaphore, seconds: float = 0, times: int = 1)
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize(("store_class", "burst"), [(PostgresStore, 2000), (AdvisoryStore, 200)])
-async def test_burst_does_not_cost_a_held_lock(postgres: str, store_class: Callable[[str], Store], burst: int) -> None:
+async def test_held_lock_survives_a_burst_of_acquisitions(
+    postgres: str, store_class: Callable[[str], Store], burst: int
+) -> None:
     store = store_class(postgres)
     async with FencedLock(store, "held") as term:
         await asyncio.gather(*(hold(FencedLock(store, str(n))) for n in range(burst)))
         await term.renew()
 
 
-async def test_thousand_locks_are_taken_and_released_at_once(postgres: str) -> None:
+async def test_thousand_locks_can_be_acquired_and_released_concurrently(postgres: str) -> None:
     store = PostgresStore(postgres)
     terms = await asyncio.gather(*(Lease(store, str(n), ttl=LONG).try_acquire() for n in range(1000)))
     assert await asyncio.gather(*(term.release() for term in terms if term)) == [True] * 1000
-    # A caller waits for its release only briefly, and the rest finish in the background.
+    # A caller waits for its release only briefly, so the remaining releases finish in the background.
     await eventually(lambda: not execute(postgres, "SELECT name FROM aioelect.locks"), TIMEOUT)
 
 
@@ -96,7 +98,7 @@ async def test_requests_per_term_do_not_depend_on_the_number_of_instances(
 
 
 @both_stores
-async def test_leader_stays_when_the_server_turns_slow(
+async def test_leader_keeps_its_term_when_the_server_becomes_slow(
     url: str, proxy: Proxy, store_class: Callable[[str], Store]
 ) -> None:
     store = store_class(url)
@@ -114,7 +116,7 @@ async def test_leader_stays_when_the_server_turns_slow(
     assert proxy.accepted <= 12
 
 
-async def test_many_locks_are_kept_when_the_server_turns_slow(url: str, proxy: Proxy) -> None:
+async def test_many_locks_are_kept_when_the_server_becomes_slow(url: str, proxy: Proxy) -> None:
     store = PostgresStore(url)
     terms = [await FencedLock(store, str(n), ttl=5).acquire() for n in range(30)]
     await terms[0].renew()
