@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import pytest
 
 from aioelect import ConfigurationError, Interval, Jobs, Run, Scheduler, UsageError
+from aioelect.events import Acquired, Event
 from aioelect.testing import Faults, MemoryStore
 from support.shop import START, fail, from_midnight
 from support.virtual import stopwatch
@@ -216,6 +217,17 @@ async def test_runs_beyond_the_concurrency_limit_wait_in_order_of_their_due_time
             fleet.add(scheduler, str(offset), Interval(3600, offset))
         await asyncio.sleep(125)
     assert [(due, delay) for _, due, _, delay in fleet.runs] == [(100, 0), (101, 0), (102, 8), (103, 8), (104, 16)]
+
+
+@from_midnight
+async def test_waiting_run_acquires_no_lock_after_another_instance_has_executed_it() -> None:
+    events: list[Event] = []
+    async with Fleet(jobs=40, interval=900, duration=2.5) as fleet:
+        for _ in range(2):
+            await fleet.join(concurrency=1, listeners=[events.append])
+        await asyncio.sleep(1200)  # the backlog lasts longer than a ttl, so both instances queue all remaining runs
+    assert len(fleet.runs) == 40
+    assert sum(isinstance(event, Acquired) for event in events) < 45
 
 
 @from_midnight
