@@ -199,8 +199,8 @@ class Scheduler(JobRegistry, Service):
             timeout: how long to wait for the run to end.
 
         Returns:
-            The finished run, or None if no run was in progress. Its outcome is "cancelled", unless it finished before
-            the cancellation reached it.
+            The finished run, or None if no run was in progress. Its outcome is "cancelled", even if the job's function
+            returned normally, unless the run was recorded as finished before the request arrived.
 
         Raises:
             ConfigurationError: there is no such job.
