@@ -1,4 +1,7 @@
-"""A cancellation at every turn of the event loop: it comes out, the work ends first, and nothing is left behind."""
+"""Cancel a task after each possible number of event loop iterations.
+
+The cancellation must propagate, the work must end before the lock is released, and no lock or task may be left behind.
+"""
 
 import asyncio
 import gc
@@ -36,14 +39,14 @@ async def use(form: str, store: MemoryStore, work: Work) -> None:
 
 
 async def cancel_after(count: int, how: str, form: str) -> bool:
-    """Return False if it was over before the cancellation."""
+    """Cancel after `count` iterations, and check the outcome. Return False if the task had already finished."""
     store, scope, unprotected = MemoryStore(), anyio.CancelScope(), []
 
     async def work(term: Term) -> None:
         try:
             await turns(5)
         except asyncio.CancelledError:
-            unprotected.append(term)  # and it stays there if the cleanup is interrupted, or runs without the lock
+            unprotected.append(term)  # removed again only if the cleanup finishes while the lock is held
             await asyncio.sleep(0.0003)
             if term.is_valid:
                 unprotected.remove(term)
@@ -62,7 +65,7 @@ async def cancel_after(count: int, how: str, form: str) -> bool:
     if how == "anyio":
         scope.cancel()
     elif how == "all tasks":
-        interrupted = unprotected.copy()  # by this test, since their cleanup has already begun
+        interrupted = unprotected.copy()  # their cleanup has already begun, so this test itself interrupts it
         for other in asyncio.all_tasks() - {asyncio.current_task()}:
             other.cancel()
     else:
@@ -71,7 +74,7 @@ async def cancel_after(count: int, how: str, form: str) -> bool:
         await turns(1)
     await asyncio.wait({task}, timeout=1)
     assert task.exception() is None if how == "anyio" else task.cancelled()
-    if how == "all tasks":  # that can hit the release itself
+    if how == "all tasks":  # the release may have been cancelled too, so wait for the lock to expire
         await asyncio.sleep(16)
     assert not await store.names(timeout=1)
     await asyncio.wait_for(use(form, store, work), 1)

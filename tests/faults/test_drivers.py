@@ -81,7 +81,7 @@ async def test_shutdown_aborts_the_statement(redis: Redis, postgres: str, name: 
         async with elector.running(lambda _: run("UPDATE t SET writer = 'old' FROM pg_sleep(300)")):
             await eventually(lambda: query_is_running(postgres), timeout=20)
         async with FencedLock(redis, name):
-            assert not query_is_running(postgres)  # or it would overwrite ours later
+            assert not query_is_running(postgres)  # otherwise the old statement would overwrite the new value later
             await run("UPDATE t SET writer = 'new'")
     assert execute(postgres, "SELECT writer FROM t") == [("new",)]
 
@@ -99,7 +99,7 @@ async def test_cancelling_all_tasks_aborts_the_statement(redis: Redis, postgres:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-async def test_loss_rolls_back(redis: Redis, postgres: str, name: str, client: str) -> None:
+async def test_lost_lock_rolls_back_the_transaction(redis: Redis, postgres: str, name: str, client: str) -> None:
     async def delete_lock(term: Term) -> None:
         await eventually(lambda: query_is_running(postgres), timeout=20)
         await redis.flushall()

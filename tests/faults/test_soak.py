@@ -1,4 +1,4 @@
-"""Real processes under random faults. Afterwards, their history must show one holder at a time, and rising tokens."""
+"""Real processes under random faults. Their history must show one holder at a time, and increasing tokens."""
 
 import asyncio
 import itertools
@@ -24,7 +24,7 @@ from support.wait import eventually
 TTL = 2
 PARTITIONS = 12
 PROCESSES = 3
-PATIENCE = 60
+TIMEOUT = 60
 
 WORKER = f"""
 import asyncio, random, signal, time, uuid
@@ -45,13 +45,13 @@ async def write(term):
     try:
         await guard.run(term.token, "return redis.call('RPUSH', KEYS[1], ARGV[1])", [term.name], [term.token])
     except StaleToken:
-        emit(event="refused", name=term.name, token=term.token)
+        emit(event="rejected", name=term.name, token=term.token)
 
 async def work(term, steps):
     key = uuid.uuid4().hex
     for _ in range(steps):
         at = time.monotonic()
-        term.check()  # so it was valid at that instant, too
+        term.check()  # proves that the term was also valid at the time `at`
         emit(event="works", name=term.name, term=key, token=term.token, at=at)
         if freeze.is_set():
             freeze.clear()
@@ -78,7 +78,7 @@ async def main():
         partitions = Partitions(store, "orders", count={PARTITIONS}, ttl={TTL}, shutdown_timeout=0)
         await partitions.run(lambda partition: work(partition.term, 10**9))
     while True:
-        steps = random.choice([1, 2, 3, 30])  # the longest is renewed
+        steps = random.choice([1, 2, 3, 30])  # 30 steps take long enough to need a renewal
         with suppress(LeaseLost):
             if form == "lock":
                 async with make_lock(address, store, "stock", ttl={TTL}) as term:
@@ -87,7 +87,7 @@ async def main():
                 await work_as_redis_py()
                 async with redis.lock("stock", timeout={TTL}, lock_class=redispy.Lock) as lock:
                     await work(lock.term, steps)
-                await asyncio.sleep(random.random())  # redis-py's class only gets a lock that nobody waits for
+                await asyncio.sleep(random.random())  # redis-py's class rarely wins against a waiter that is notified
 
 with suppress(asyncio.CancelledError):
     asyncio.run(main())
@@ -102,13 +102,15 @@ def check_history(steps: Iterable[Step]) -> None:
         by_name[step["name"]].append((step["term"], step["token"]))
     for name, history in by_name.items():
         terms = [term for term, _ in itertools.groupby(history)]
-        assert len(terms) == len(set(terms)), f"two held {name}"
+        assert len(terms) == len(set(terms)), f"two holders of {name} overlapped"
         tokens = [token for _, token in terms if token]
-        assert tokens == sorted(set(tokens)), f"the tokens of {name} don't rise"
+        assert tokens == sorted(set(tokens)), f"the tokens of {name} don't increase"
 
 
-@pytest.mark.parametrize(("terms", "message"), [("a1 b2 a1", "two held"), ("a2 b1", "rise"), ("a1 b1", "rise")])
-def test_checker(terms: str, message: str) -> None:
+@pytest.mark.parametrize(
+    ("terms", "message"), [("a1 b2 a1", "overlapped"), ("a2 b1", "increase"), ("a1 b1", "increase")]
+)
+def test_history_check_detects_overlaps_and_tokens_that_do_not_increase(terms: str, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         check_history({"name": "x", "at": at, "term": t[0], "token": int(t[1])} for at, t in enumerate(terms.split()))
 
@@ -131,7 +133,7 @@ class Soak:
         return [{**line.fields, "pid": child.pid} for child, line in lines if line.fields.get("at", 0) > since]
 
     async def recovered(self) -> int:
-        """Wait until each process has had its turn, or has its share. Return the one that worked last."""
+        """Wait until each process has held the lock, or has its share of partitions. Return the last holder's pid."""
         since = time.monotonic()
 
         def last_worker() -> int | None:
@@ -143,7 +145,7 @@ class Soak:
                 return None
             return steps[-1]["pid"] if {step["pid"] for step in steps} == set(self.running) else None
 
-        return await eventually(last_worker, PATIENCE)
+        return await eventually(last_worker, TIMEOUT)
 
     async def disturb(self, fault: str) -> None:
         child, network = self.running[await self.recovered()]
@@ -151,7 +153,7 @@ class Soak:
         match fault:
             case "kill" | "stop":
                 child.signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
-                assert await child.exited(PATIENCE) in (0, -signal.SIGKILL), child.stderr
+                assert await child.exited(TIMEOUT) in (0, -signal.SIGKILL), child.stderr
                 del self.running[child.pid]
                 self.start(network)
             case "pause":
@@ -171,13 +173,13 @@ class Soak:
     async def write_late(self, child: Child) -> None:
         after = len(child.lines)
         child.signal(signal.SIGUSR1)
-        frozen = await child.expect(PATIENCE, after, event="freezes")
-        await eventually(lambda: int(self.sink.call("LINDEX", frozen["name"], -1) or 0) > frozen["token"], PATIENCE)
+        frozen = await child.expect(TIMEOUT, after, event="freezes")
+        await eventually(lambda: int(self.sink.call("LINDEX", frozen["name"], -1) or 0) > frozen["token"], TIMEOUT)
         child.resume()
-        await child.expect(PATIENCE, after, event="refused", name=frozen["name"], token=frozen["token"])
+        await child.expect(TIMEOUT, after, event="rejected", name=frozen["name"], token=frozen["token"])
 
     async def fail_servers(self) -> None:
-        """Do the worst that the store promises to survive."""
+        """Cause the most severe server failure that the store is guaranteed to tolerate."""
         group, masters = self.deployment.group, self.deployment.masters
         if isinstance(group, Etcd):
             leader = group.leader
@@ -191,7 +193,7 @@ class Soak:
             await self.recovered()
             hung.pause()
             await asyncio.sleep(1.5 * TTL)
-            assert not self.steps(time.monotonic() - 0.5 * TTL), "somebody works without a majority"
+            assert not self.steps(time.monotonic() - 0.5 * TTL), "a process is working without a majority"
             for server in killed:
                 await server.arestart(keep_data=False)
             hung.resume()
@@ -210,7 +212,7 @@ class Soak:
         *(("redis", form) for form in ("redispy", "partitions")),
     ],
 )
-async def test_soak(kind: str, form: str, own_server: Server) -> None:
+async def test_holders_never_overlap_under_random_faults(kind: str, form: str, own_server: Server) -> None:
     async with AsyncExitStack() as stack:
         deployment = stack.enter_context(deploy(kind))
         deployment.longest_ttl = TTL

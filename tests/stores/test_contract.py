@@ -1,4 +1,4 @@
-"""What every store must do, and that each primitive works on it."""
+"""The contract that every store must fulfil, and a test of each primitive on every store."""
 
 import asyncio
 import secrets
@@ -68,7 +68,7 @@ def memory() -> stores.MemoryStore:
 
 @pytest.fixture
 def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
-    """Makes stores on the same servers, each like a process of its own."""
+    """Creates stores on the same servers. Each store stands for a separate process."""
     fixture = request.getfixturevalue
     match kind:
         case "memory":
@@ -145,7 +145,7 @@ async def take(store: Store, claim: Claim) -> int:
 
 
 @on(ALL)
-async def test_only_the_owner_counts(store: Store, name: str) -> None:
+async def test_only_the_holder_can_renew_or_release_a_lock(store: Store, name: str) -> None:
     ours, theirs = new_claim(name), new_claim(name)
     await take(store, ours)
     assert isinstance(await ask(store, theirs), Held)
@@ -168,13 +168,13 @@ async def test_acquire_is_safe_to_repeat(store: Store, name: str) -> None:
 
 
 @on(ALL)
-async def test_similar_names_are_apart(store: Store, name: str) -> None:
+async def test_locks_with_similar_names_are_independent(store: Store, name: str) -> None:
     for suffix in "", ":a", "-a", ":A", "/a", ":fence", " ü*'":
         await take(store, new_claim(name + suffix))
 
 
 @on(EXPIRING)
-async def test_expiry(new_store: NewStore, name: str) -> None:
+async def test_unrenewed_lock_expires_after_its_ttl(new_store: NewStore, name: str) -> None:
     loop, store, dead = asyncio.get_running_loop(), new_store(), new_claim(name, SHORT)
     began = loop.time()
     token = await take(store, dead)
@@ -185,7 +185,7 @@ async def test_expiry(new_store: NewStore, name: str) -> None:
 
 
 @on(EXPIRING)
-async def test_holder(new_store: NewStore, name: str) -> None:
+async def test_holder_is_reported_with_its_identity_token_and_metadata(new_store: NewStore, name: str) -> None:
     token = await take(new_store(), new_claim(name)._replace(metadata='{"url":"a b"}'))
     other = new_store()
     holder = await other.holder(name, timeout=TIMEOUT)
@@ -274,15 +274,17 @@ async def test_forced_release_requires_the_token_of_the_current_holder(
 
 
 @on(ALL)
-async def test_min_hold(new_store: NewStore, name: str) -> None:
+async def test_min_hold_keeps_the_lock_after_its_release(new_store: NewStore, name: str) -> None:
     async with FencedLock(new_store(), name, ttl=LONG, min_hold=LONG):
         pass
     assert await Lease(new_store(), name).try_acquire() is None
 
 
 @on(ALL)
-async def test_contention(new_store: NewStore, name: str, kind: str) -> None:
-    """Waiters are woken long before a ttl is over, holders never overlap, and tokens rise."""
+async def test_contending_holders_never_overlap_and_their_tokens_increase(
+    new_store: NewStore, name: str, kind: str
+) -> None:
+    """The timeout is shorter than the ttl, so this also checks that waiters are notified."""
     tokens: list[int] = []
 
     async def hold(store: Store) -> None:
@@ -298,7 +300,7 @@ async def test_contention(new_store: NewStore, name: str, kind: str) -> None:
 
 
 @on(ALL)
-async def test_busy_process_starves_nobody(new_store: NewStore, name: str) -> None:
+async def test_busy_process_does_not_starve_another_process(new_store: NewStore, name: str) -> None:
     busy, started, served = FencedLock(new_store(), name), asyncio.Event(), False
 
     async def hog() -> None:
@@ -316,7 +318,7 @@ async def test_busy_process_starves_nobody(new_store: NewStore, name: str) -> No
 
 
 @on(ALL)
-async def test_semaphore(new_store: NewStore, name: str) -> None:
+async def test_semaphore_grants_each_permit_once_and_hands_it_to_a_waiter(new_store: NewStore, name: str) -> None:
     terms = [await Semaphore(new_store(), name, permits=3, ttl=LONG, wait=0).acquire() for _ in range(3)]
     assert {term.permit for term in terms} == {0, 1, 2}
     fourth = asyncio.create_task(Semaphore(new_store(), name, permits=3, ttl=LONG).acquire())
@@ -331,7 +333,7 @@ async def test_semaphore(new_store: NewStore, name: str) -> None:
 
 
 @on(WITH_RECORDS)
-async def test_records(store: RecordStore, name: str) -> None:
+async def test_only_one_concurrent_write_of_a_record_succeeds(store: RecordStore, name: str) -> None:
     assert await store.read_record(name, timeout=TIMEOUT) is None
     assert not await store.write_record(name, "b", expected="a", timeout=TIMEOUT)
     for expected in None, "ä":
@@ -345,7 +347,7 @@ async def test_records(store: RecordStore, name: str) -> None:
 
 
 @on(WITH_RECORDS)
-async def test_election(new_store: NewStore, name: str) -> None:
+async def test_leader_is_observed_and_steps_down_on_request(new_store: NewStore, name: str) -> None:
     a, b, outsider = (Elector(new_store(), name, ttl=LONG, identity=identity) for identity in "abc")
     leaders = outsider.observe()
     assert await anext(leaders) is None
@@ -359,7 +361,7 @@ async def test_election(new_store: NewStore, name: str) -> None:
 
 
 @on(WITH_RECORDS)
-async def test_partitions(new_store: NewStore, name: str) -> None:
+async def test_partitions_are_rebalanced_when_an_instance_joins_or_leaves(new_store: NewStore, name: str) -> None:
     a, b = (Partitions(new_store(), name, count=4, ttl=LONG, shutdown_timeout=0) for _ in range(2))
     async with a.running(lambda _: asyncio.Event().wait()):
         async with b.running(lambda _: asyncio.Event().wait()):
@@ -368,7 +370,7 @@ async def test_partitions(new_store: NewStore, name: str) -> None:
 
 
 @on(WITH_RECORDS)
-async def test_scheduler(new_store: NewStore, name: str) -> None:
+async def test_scheduler_runs_each_due_time_once_and_records_a_failure(new_store: NewStore, name: str) -> None:
     ticks: list[float] = []
 
     async def tick(run: Run) -> None:

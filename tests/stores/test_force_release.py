@@ -1,4 +1,4 @@
-"""What a `ForceReleaseStore` must do."""
+"""The contract of `ForceReleaseStore` in detail. `test_contract.py` checks the basic behaviour on every store."""
 
 import asyncio
 import secrets

@@ -65,7 +65,7 @@ class Lookup:
         self._due_at = clock.now() + self._fresh_for
 
 
-async def first_answer(servers: Sequence[S], ask: Callable[[S], Coroutine[object, None, T]]) -> tuple[S, T]:
+async def first_response(servers: Sequence[S], ask: Callable[[S], Coroutine[object, None, T]]) -> tuple[S, T]:
     """Return the first server that responds, and its response. If all servers fail, raise one of their errors.
 
     As in Happy Eyeballs (RFC 8305), the next server is queried when the previous one fails or is slow, and the slow

@@ -82,7 +82,7 @@ class QuorumStore:
             StoreError: If a server rejects the request, or doesn't respond within `timeout` seconds.
         """
         for voter in self._voters:
-            if error := await voter.answer(voter.commission(timeout=timeout)):
+            if error := await voter.reply_or_error(voter.commission(timeout=timeout)):
                 raise type(error)(f"{voter.address}: {error}", reason=error.reason)
 
     def check_ttl(self, ttl: float) -> None:
@@ -195,7 +195,7 @@ class QuorumStore:
 
     def _send(self, request: Callable[[Voter], Awaitable[T]]) -> dict[Voter, asyncio.Task[T | StoreError]]:
         async def send(voter: Voter) -> T | StoreError:
-            return await voter.answer(request(voter))
+            return await voter.reply_or_error(request(voter))
 
         return {voter: spawn(send(voter)) for voter in self._voters}
 
@@ -246,7 +246,7 @@ class QuorumStore:
 
 
 async def _withdraw(voter: Voter, claim: Claim, round_: int) -> None:
-    await voter.answer(voter.release(claim, round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT))
+    await voter.reply_or_error(voter.release(claim, round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT))
 
 
 def _independent(client: object) -> Redis:

@@ -12,7 +12,7 @@ from redis.exceptions import AuthenticationError, RedisError
 from aioelect._util import clock
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import Failure
-from aioelect.stores.redis.lookup import Lookup, first_answer
+from aioelect.stores.redis.lookup import Lookup, first_response
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.router import Router
 
@@ -77,7 +77,7 @@ class SentinelRouter(Router):
                 await client.aclose()
 
     async def _find_master(self) -> None:
-        client, master = await first_answer(self._sentinels, self._ask)
+        client, master = await first_response(self._sentinels, self._ask)
         self._sentinels.sort(key=lambda other: other is not client)  # query this sentinel first next time
         if self._master not in (None, master):
             self.pipeline(self._master).close()  # pending replies from the old master must not be trusted

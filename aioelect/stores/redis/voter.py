@@ -139,7 +139,7 @@ class Voter:
         (reply,) = await self._connections.execute(self._register, command, timeout=timeout)
         checked(reply, self._register)
 
-    async def answer(self, request: Awaitable[T]) -> T | StoreError:
+    async def reply_or_error(self, request: Awaitable[T]) -> T | StoreError:
         """Await a request, and return its error instead of raising it.
 
         The error is also logged. Otherwise, the failure of one node would go unnoticed until the majority is lost.

@@ -1,4 +1,4 @@
-"""Slots, their moves, and failover."""
+"""Redis Cluster: routing, slot migration and failover."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from support.topologies import Cluster
 from support.wait import eventually
 
 
-async def test_names_on_all_nodes(shared_cluster: Cluster, name: str) -> None:
+async def test_locks_on_all_masters_are_listed(shared_cluster: Cluster, name: str) -> None:
     store = RedisStore(shared_cluster.client(), prefix=name)
     names = sorted(shared_cluster.key_on(master, "%d") for master in shared_cluster.masters)
     for each in names:
@@ -29,7 +29,7 @@ async def test_names_on_all_nodes(shared_cluster: Cluster, name: str) -> None:
     assert await store.names(timeout=TIMEOUT) == names
 
 
-async def test_address_remap(shared_cluster: Cluster, name: str) -> None:
+async def test_address_remap_is_applied(shared_cluster: Cluster, name: str) -> None:
     owner = shared_cluster.owner(name)
     async with Proxy(owner) as proxy:
         client = shared_cluster.client(address_remap=lambda at: (at[0], proxy.port) if at[1] == owner.port else at)
@@ -37,7 +37,7 @@ async def test_address_remap(shared_cluster: Cluster, name: str) -> None:
         assert proxy.names("EVALSHA")
 
 
-async def test_wrong_clients(shared_cluster: Cluster) -> None:
+async def test_standalone_client_and_wrong_password_are_rejected(shared_cluster: Cluster) -> None:
     first, second, _ = shared_cluster.masters
     with pytest.raises(StoreRejected, match="RedisCluster"):
         await take(RedisStore(first.client()), shared_cluster.key_on(second, "%d"))
@@ -45,7 +45,9 @@ async def test_wrong_clients(shared_cluster: Cluster) -> None:
         await take(RedisStore(shared_cluster.client(username="who", password="wrong")), "a")
 
 
-async def test_slot_moves(each_version: str | None, cluster: Cluster) -> None:
+async def test_held_locks_survive_a_slot_migration_and_acquisitions_wait_for_it(
+    each_version: str | None, cluster: Cluster
+) -> None:
     _, source, target = cluster.masters
     name = cluster.key_on(source, "%d")
     slot, store = source.call("CLUSTER", "KEYSLOT", name), RedisStore(cluster.client())
@@ -75,7 +77,9 @@ async def test_slot_moves(each_version: str | None, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("fault", [Server.kill, Server.pause])
-async def test_master_fails(cluster: Cluster, fault: Callable[[Server], None]) -> None:
+async def test_lock_is_renewed_on_the_new_master_after_a_failover(
+    cluster: Cluster, fault: Callable[[Server], None]
+) -> None:
     master = cluster.masters[0]
     name = cluster.key_on(master, "%d")
     store = RedisStore(RedisCluster("127.0.0.1", master.port), min_replicas=1)
@@ -90,7 +94,7 @@ async def test_master_fails(cluster: Cluster, fault: Callable[[Server], None]) -
     await eventually(renewed, 40)
 
 
-async def test_nodes_are_remembered_while_closed(cluster: Cluster, name: str) -> None:
+async def test_nodes_are_remembered_after_the_connections_close(cluster: Cluster, name: str) -> None:
     seed = cluster.replica
     store = RedisStore(RedisCluster("127.0.0.1", seed.port))
     await cycle(store, name)
@@ -99,7 +103,7 @@ async def test_nodes_are_remembered_while_closed(cluster: Cluster, name: str) ->
     await cycle(store, name)
 
 
-async def test_slow_node_supplies_the_map(shared_cluster: Cluster, name: str) -> None:
+async def test_slot_map_is_fetched_from_a_slow_node(shared_cluster: Cluster, name: str) -> None:
     async with Proxy(shared_cluster.masters[0]) as proxy:
         proxy.reply(times=None).delay(1)
         await cycle(RedisStore(RedisCluster("127.0.0.1", proxy.port)), name)

@@ -1,4 +1,4 @@
-"""Bursts and slow servers cost latency, not locks."""
+"""Bursts and slow servers increase latency, but cause no lock to be lost."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,7 +14,8 @@ from support.topologies import Cluster
 
 pytestmark = pytest.mark.full
 
-# The default ttl and replies that take 3 s, scaled down. Acquisitions get 1 s at first, so they begin by timing out.
+# A scaled-down version of the default ttl with replies that take 3 s. The initial timeout of an acquisition is 1 s, so
+# the first attempts time out.
 TTL = 6
 DELAY = 1.2
 

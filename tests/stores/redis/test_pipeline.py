@@ -24,17 +24,17 @@ async def test_timeout_fails_only_its_caller(proxy: Proxy) -> None:
     store = RedisStore(proxy.client())
     await cycle(store, "warm")
     replies = proxy.reply(connection=0).hold()
-    hasty = asyncio.create_task(ask(store, new_claim("a"), timeout=0.05))
-    patient = asyncio.create_task(store.read_record("missing", timeout=TIMEOUT))
+    short_timeout = asyncio.create_task(ask(store, new_claim("a"), timeout=0.05))
+    long_timeout = asyncio.create_task(store.read_record("missing", timeout=TIMEOUT))
     with pytest.raises(StoreUnavailable) as raised:
-        await hasty
+        await short_timeout
     assert raised.value.reason == "timeout"
     await cycle(store, "b")
     replies.release()
-    assert await patient is None
+    assert await long_timeout is None
 
 
-async def test_cancellations_mix_up_no_replies(server: Server, redis: Redis) -> None:
+async def test_cancellations_do_not_mismatch_replies(server: Server, redis: Redis) -> None:
     store = RedisStore(redis)
     server.call("MSET", *(part for n in range(200) for part in (key(str(n), ":record"), str(n))))
     reads = []
@@ -46,7 +46,7 @@ async def test_cancellations_mix_up_no_replies(server: Server, redis: Redis) -> 
     assert await asyncio.gather(*reads[::2]) == [str(n) for n in range(0, 200, 2)]
 
 
-async def test_blocked_loop_is_no_timeout(server: Server, redis: Redis) -> None:
+async def test_blocked_loop_causes_no_timeout(server: Server, redis: Redis) -> None:
     store = RedisStore(redis)
     await cycle(store, "warm")
     asking = asyncio.create_task(ask(store, new_claim("a"), timeout=1))
@@ -57,7 +57,7 @@ async def test_blocked_loop_is_no_timeout(server: Server, redis: Redis) -> None:
     assert isinstance(await asking, Granted)
 
 
-async def test_loop_that_blocks_before_the_write_is_no_timeout(redis: Redis) -> None:
+async def test_loop_that_blocks_before_the_write_causes_no_timeout(redis: Redis) -> None:
     store = RedisStore(redis)
     await cycle(store, "warm")
     asyncio.get_running_loop().call_soon(time.sleep, 1.1)
@@ -141,7 +141,7 @@ async def test_broken_connection_fails_at_once(proxy: Proxy) -> None:
     await cycle(store, "a")
 
 
-async def test_aclose_ends_requests(proxy: Proxy) -> None:
+async def test_aclose_fails_pending_requests(proxy: Proxy) -> None:
     store, rule = RedisStore(proxy.client()), proxy.request().hold()
     asking = asyncio.create_task(ask(store, new_claim("a"), timeout=LONG))
     await rule.reached()
@@ -150,7 +150,7 @@ async def test_aclose_ends_requests(proxy: Proxy) -> None:
         await asking
 
 
-async def test_lost_replies(server: Server, proxy: Proxy, name: str) -> None:
+async def test_acquire_and_release_succeed_despite_lost_replies(server: Server, proxy: Proxy, name: str) -> None:
     store = RedisStore(proxy.client())
     await cycle(store, name)
     acquire = proxy.reply().cut()
@@ -160,7 +160,7 @@ async def test_lost_replies(server: Server, proxy: Proxy, name: str) -> None:
     assert not server.call("EXISTS", key(name))
 
 
-async def test_undo_follows_its_acquisition(server: Server, proxy: Proxy, name: str) -> None:
+async def test_undo_does_not_overtake_its_acquisition(server: Server, proxy: Proxy, name: str) -> None:
     store = RedisStore(proxy.client())
     await cycle(store, "warm")
     rule = proxy.request().hold()
@@ -180,7 +180,7 @@ async def test_holder_survives_a_hung_connection(proxy: Proxy, name: str) -> Non
         term.check()
 
 
-async def test_black_hole_ends_the_work(proxy: Proxy, name: str) -> None:
+async def test_unreachable_server_causes_the_work_to_be_cancelled(proxy: Proxy, name: str) -> None:
     with pytest.raises(LeaseLost, match="no renewal"):
         async with FencedLock(proxy.client(socket_timeout=None), name, ttl=1):
             proxy.black_hole()

@@ -1,4 +1,4 @@
-"""`QuorumStore` under faults. The contract suite, tests/guarantees and the soak cover it, too."""
+"""`QuorumStore` under faults. It is also covered by the contract tests, tests/guarantees and the soak test."""
 
 import asyncio
 import secrets
@@ -66,18 +66,18 @@ def count(servers: list[Server], key: str = KEY) -> int:
     return sum(server.call("EXISTS", key) for server in servers)
 
 
-def test_arguments() -> None:
+def test_invalid_clients_and_ttls_are_rejected() -> None:
     a, b, c, d = (Redis(host=host) for host in "abcd")
     master = Sentinel([("a", 1)]).master_for("main")  # type: ignore[no-untyped-call,unused-ignore]
-    refused: Any = [a], [a, b, c, d], [a, b, Redis(host="a", db=1)], [a, b, master], [a, b, RedisCluster("c")]
-    for clients in refused:
+    invalid: Any = [a], [a, b, c, d], [a, b, Redis(host="a", db=1)], [a, b, master], [a, b, RedisCluster("c")]
+    for clients in invalid:
         with pytest.raises(ConfigurationError, match="clients"):
             QuorumStore(clients)
     with pytest.raises(ConfigurationError, match="longest_ttl"):
         FencedLock(QuorumStore([a, b, c]), "stock", ttl=31)
 
 
-async def test_one_server_twice(
+async def test_same_server_under_two_addresses_is_rejected(
     store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
 ) -> None:
     servers[1].kill()
@@ -86,7 +86,9 @@ async def test_one_server_twice(
     assert not count(servers[:1])
 
 
-async def test_keys(each_version: str | None, store: QuorumStore, servers: list[Server]) -> None:
+async def test_released_lock_leaves_only_its_ballot_and_the_register(
+    each_version: str | None, store: QuorumStore, servers: list[Server]
+) -> None:
     async with lease(store) as term:
         await eventually(lambda: all(server.call("GET", f"{KEY}:fence") == b"%d" % term.token for server in servers))
         await term.renew()
@@ -96,7 +98,9 @@ async def test_keys(each_version: str | None, store: QuorumStore, servers: list[
         assert server.call("PTTL", f"{KEY}:ballot") > 0
 
 
-async def test_full_servers(each_version: str | None, store: QuorumStore, servers: list[Server]) -> None:
+async def test_servers_that_are_out_of_memory_still_renew_and_release(
+    each_version: str | None, store: QuorumStore, servers: list[Server]
+) -> None:
     async with lease(store) as term:
         await eventually(lambda: count(servers) == 3)
         for server in servers:
@@ -105,16 +109,16 @@ async def test_full_servers(each_version: str | None, store: QuorumStore, server
     await eventually(lambda: not count(servers))
 
 
-@pytest.mark.parametrize("fault", ["killed", "refuses", "nonsense", "foreign key"])
-async def test_failed_minority(
+@pytest.mark.parametrize("fault", ["killed", "denied", "invalid replies", "foreign key"])
+async def test_failed_minority_is_tolerated_and_logged(
     store: QuorumStore, servers: list[Server], proxies: list[Proxy], fault: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     match fault:
         case "killed":
             servers[0].kill()
-        case "refuses":
+        case "denied":
             servers[0].call("ACL", "SETUSER", "default", "-@scripting")
-        case "nonsense":
+        case "invalid replies":
             proxies[0].rewrite = lambda data: data if b"EVAL" in data else b"+OK\r\n"
         case _:
             servers[0].call("SET", KEY, "somebody's data")
@@ -123,7 +127,7 @@ async def test_failed_minority(
     await eventually(lambda: f"127.0.0.1:{proxies[0].port} is unavailable" in caplog.text)
 
 
-async def test_hung_server_delays_nobody(store: QuorumStore, servers: list[Server]) -> None:
+async def test_hung_server_delays_no_request(store: QuorumStore, servers: list[Server]) -> None:
     claim = new_claim()
     servers[0].pause()
     async with asyncio.timeout(20):
@@ -135,7 +139,9 @@ async def test_hung_server_delays_nobody(store: QuorumStore, servers: list[Serve
     await eventually(lambda: count(servers, f"{KEY}:ballot") == 3 and not count(servers))
 
 
-async def test_failed_majority(store: QuorumStore, servers: list[Server], proxies: list[Proxy]) -> None:
+async def test_failed_majority_raises_with_the_errors_of_the_servers(
+    store: QuorumStore, servers: list[Server], proxies: list[Proxy]
+) -> None:
     for server in servers[1:]:
         server.call("ACL", "SETUSER", "default", "-info")
     with pytest.raises(StoreRejected, match="permission"):
@@ -153,7 +159,7 @@ async def test_renewal_needs_a_majority(store: QuorumStore, servers: list[Server
     await term.renew()
     assert count(servers) == 2
     servers[1].kill()
-    with pytest.raises(StoreUnavailable):  # a no and a silence are no loss yet
+    with pytest.raises(StoreUnavailable):  # one "not held" and one failed node don't prove a loss yet
         await term.renew()
     servers[2].call("DEL", KEY)
     with pytest.raises(LeaseLost):
@@ -161,7 +167,9 @@ async def test_renewal_needs_a_majority(store: QuorumStore, servers: list[Server
 
 
 @pytest.mark.parametrize("step", ["EVAL", "EVALSHA"], ids=["vote", "confirmation"])
-async def test_cancelled(store: QuorumStore, servers: list[Server], proxies: list[Proxy], step: str) -> None:
+async def test_cancelled_acquisition_leaves_no_votes_behind(
+    store: QuorumStore, servers: list[Server], proxies: list[Proxy], step: str
+) -> None:
     rules = [proxy.reply(step).hold() for proxy in proxies]
     acquiring = asyncio.create_task(lease(store).acquire())
     await eventually(lambda: all(rule.hits for rule in rules))
@@ -173,7 +181,7 @@ async def test_cancelled(store: QuorumStore, servers: list[Server], proxies: lis
     await eventually(lambda: not count(servers))
 
 
-async def test_votes_lost_before_confirmation(
+async def test_votes_that_are_lost_before_the_confirmation_grant_no_lock(
     store: QuorumStore, new_store: NewStore, servers: list[Server], proxies: list[Proxy]
 ) -> None:
     rules = [proxy.request("EVALSHA").hold() for proxy in proxies]
@@ -191,7 +199,7 @@ async def test_votes_lost_before_confirmation(
 async def test_split_vote_is_withdrawn(store: QuorumStore, servers: list[Server]) -> None:
     for server in servers[1:]:
         server.call("SET", KEY, f"rival {server.port}", "EX", TTL)
-    with pytest.raises(StoreUnavailable):  # not "held", or all could skip a job that nobody runs
+    with pytest.raises(StoreUnavailable):  # with "held", every instance might skip the work, and none would do it
         await store.acquire(new_claim(), queue=False, timeout=2)
     await eventually(lambda: not count(servers[:1]))
 
@@ -204,7 +212,7 @@ async def test_race_has_one_winner(store: QuorumStore, new_store: NewStore, serv
 
 
 @pytest.mark.parametrize("counted_by", ["vote", "renewal"])
-async def test_late_withdrawal(
+async def test_delayed_withdrawal_does_not_remove_a_vote_of_a_later_round(
     store: QuorumStore, servers: list[Server], proxies: list[Proxy], counted_by: str
 ) -> None:
     async with lease(store):  # loads the scripts
@@ -282,7 +290,7 @@ async def test_vote_may_use_the_whole_timeout(store: QuorumStore, proxies: list[
     began = time.monotonic()
     with pytest.raises(StoreUnavailable) as raised:
         await store.acquire(new_claim(), queue=False, timeout=0.4)
-    assert time.monotonic() - began > 0.3  # or the core would never learn that it has to allow more
+    assert time.monotonic() - began > 0.3  # otherwise the core would never increase its timeouts
     assert raised.value.reason == "timeout"
     for proxy in proxies:
         proxy.clear()
@@ -306,7 +314,9 @@ async def test_burst_leaves_a_bounded_backlog_at_a_slow_server(new_store: NewSto
 
 
 @pytest.mark.parametrize("fault", ["new", "flushed", "restarted", "clock set back"])
-async def test_abstention_ends(new_store: NewStore, servers: list[Server], fault: str) -> None:
+async def test_server_that_may_have_lost_locks_votes_only_after_the_longest_ttl(
+    new_store: NewStore, servers: list[Server], fault: str
+) -> None:
     if fault != "new":
         await new_store(longest_ttl=2 if fault == "restarted" else 1).commission()
     began = time.monotonic()
@@ -318,11 +328,13 @@ async def test_abstention_ends(new_store: NewStore, servers: list[Server], fault
         elif fault == "clock set back":
             server.call("HSET", "aioelect:quorum", "since", 2**50)
     term = await FencedLock(new_store(longest_ttl=1), "stock", ttl=1, wait=30).acquire()
-    assert time.monotonic() - began > (2 if fault == "restarted" else 1) - 0.002  # the longest ttl that it knows of
+    assert time.monotonic() - began > (2 if fault == "restarted" else 1) - 0.002  # the longest ttl that was recorded
     await term.release()
 
 
-async def test_election_without_a_minority(store: QuorumStore, new_store: NewStore, servers: list[Server]) -> None:
+async def test_election_works_while_a_minority_is_down(
+    store: QuorumStore, new_store: NewStore, servers: list[Server]
+) -> None:
     servers[0].kill()
     a, b = Elector(store, "stock", ttl=TTL, identity="a"), Elector(new_store(), "stock", ttl=TTL)
     async with asyncio.timeout(TTL / 2), a:
@@ -357,7 +369,7 @@ async def test_diagnosis_reports_each_node_and_raises_without_a_majority(
         await store.diagnose(timeout=20)
 
 
-async def test_documented_rights(store: QuorumStore, servers: list[Server]) -> None:
+async def test_documented_permissions_are_sufficient(store: QuorumStore, servers: list[Server]) -> None:
     page = (Path(__file__).parents[3] / "docs" / "stores" / "redis.md").read_text()
     rights = page.partition(">PASSWORD")[2].splitlines()[0].split()
     for server in servers:

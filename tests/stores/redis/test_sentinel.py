@@ -1,4 +1,4 @@
-"""Finding and following the master."""
+"""Discovering the master through Sentinel, and following it after a failover."""
 
 import asyncio
 import gc
@@ -21,7 +21,7 @@ from support.topologies import SentinelGroup
 from support.wait import eventually
 
 
-async def test_hung_sentinels(sentinel: SentinelGroup, name: str) -> None:
+async def test_hung_sentinels_block_neither_acquisition_nor_renewal(sentinel: SentinelGroup, name: str) -> None:
     sentinel.sentinels[0].pause()
     async with FencedLock(sentinel.client(), name, ttl=LONG, wait=TIMEOUT) as term:
         for other in sentinel.sentinels:
@@ -31,7 +31,7 @@ async def test_hung_sentinels(sentinel: SentinelGroup, name: str) -> None:
             await term.renew()
 
 
-async def test_master_dies(sentinel: SentinelGroup, name: str) -> None:
+async def test_holder_and_waiter_follow_a_failover(sentinel: SentinelGroup, name: str) -> None:
     store = RedisStore(sentinel.client(), min_replicas=1)
     claim = await take(store, name)
     waiter = asyncio.create_task(FencedLock(sentinel.client(), name, ttl=LONG).acquire())
@@ -42,7 +42,7 @@ async def test_master_dies(sentinel: SentinelGroup, name: str) -> None:
     await (await waiter).release()
 
 
-async def test_old_master_keeps_running(sentinel: SentinelGroup, name: str) -> None:
+async def test_old_master_that_keeps_running_is_no_longer_used(sentinel: SentinelGroup, name: str) -> None:
     store = RedisStore(sentinel.client())
     claim = await take(store, name)
     await eventually(lambda: sentinel.replica.call("EXISTS", key(name)), TIMEOUT)
@@ -60,20 +60,20 @@ async def test_old_master_keeps_running(sentinel: SentinelGroup, name: str) -> N
     assert sentinel.master.call("EXISTS", key(name))
 
 
-async def test_loop_ends_while_connections_close(sentinel: SentinelGroup, name: str) -> None:
+async def test_no_socket_leaks_if_the_loop_ends_while_connections_close(sentinel: SentinelGroup, name: str) -> None:
     async def main(turns: int) -> None:
         async with FencedLock(sentinel.client(), name, ttl=LONG, wait=TIMEOUT):
             pass
-        gc.collect()  # the client is gone, so its connections begin to close
+        gc.collect()  # the client is collected, so its connections begin to close
         for _ in range(turns):
             await asyncio.sleep(0)
 
     for turns in range(12):
         await asyncio.to_thread(asyncio.run, main(turns))
-    gc.collect()  # a socket that is still open warns
+    gc.collect()  # an unclosed socket would cause a ResourceWarning
 
 
-async def test_no_sentinel() -> None:
+async def test_unreachable_sentinel_raises_without_showing_the_password() -> None:
     client = Sentinel([("127.0.0.1", free_port())], sentinel_kwargs={"password": "hunter2"}).master_for("main")
     with pytest.raises(StoreUnavailable, match="no sentinel") as raised:
         await take(RedisStore(client), "a")

@@ -20,7 +20,7 @@ async def test_connection_that_drops_after_subscribing_backs_off(proxy: Proxy, n
             subscribed.clear()
             proxy.cut()
     *_, fourth, fifth = confirmations.hits
-    assert fifth.at - fourth.at >= 0.8  # the pauses are at least 0.1, 0.2, 0.4 and 0.8 s
+    assert fifth.at - fourth.at >= 0.8  # the backoff delays are at least 0.1, 0.2, 0.4 and 0.8 s
 
 
 async def test_failed_request_keeps_a_working_subscription(proxy: Proxy, name: str) -> None:
