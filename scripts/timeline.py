@@ -113,8 +113,8 @@ def main() -> None:
     """Write the picture."""
     election, late_write = run_demo()
     with rc_context(STYLE):
-        figure = Figure(figsize=(8.4, 3.1), layout="constrained")
-        top, bottom = figure.subplots(2, height_ratios=[3, 2])
+        figure = Figure(figsize=(8.4, 3.3), layout="constrained")
+        top, bottom = figure.subplots(2, height_ratios=[3, 2], gridspec_kw={"hspace": 0.12})
         draw_election(top, election)
         draw_late_write(bottom, late_write)
         figure.savefig(OUTPUT, transparent=True, metadata={"Date": None})
