@@ -46,10 +46,8 @@ WITH_RECORDS = [
 EXPIRING = [*WITH_RECORDS, "quorum"]
 ALL = [*EXPIRING, "advisory"]
 ON_REDIS = ["redis", *REDIS_VERSIONS, "kvrocks", "sentinel", "cluster"]
-WITH_SINCE = ["memory", *ON_REDIS, "quorum"]
-WITH_QUEUE = ["memory", *ON_REDIS]
-WITH_DIAGNOSIS = [*ON_REDIS, "quorum"]
-WITH_FORCE_RELEASE = ["sqlite", *ON_REDIS, "quorum", "kubernetes", "zookeeper", "consul"]
+WITH_QUEUE = ["memory", "sqlite", *ON_REDIS, "postgres", "etcd"]
+WITH_DIAGNOSIS = ["sqlite", *ON_REDIS, "quorum", "postgres", "advisory", "etcd", "kubernetes"]
 
 NewStore = Callable[[], Store]
 
@@ -195,7 +193,7 @@ async def test_holder_is_reported_with_its_identity_token_and_metadata(new_store
         assert name in await other.names(timeout=TIMEOUT)
 
 
-@on(WITH_SINCE)
+@on(EXPIRING)
 async def test_since_is_the_time_of_the_acquisition_and_survives_a_renewal(new_store: NewStore, name: str) -> None:
     store, other, claim = new_store(), new_store(), new_claim(name)
     before = datetime.now(UTC)
@@ -258,7 +256,7 @@ async def test_diagnosis_of_a_working_store_finds_no_error_and_leaves_locks_alon
     assert await store.renew(claim, timeout=TIMEOUT)
 
 
-@on(WITH_FORCE_RELEASE)
+@on(EXPIRING)
 async def test_forced_release_requires_the_token_of_the_current_holder(
     store: Store, operator: ForceReleaseStore, name: str
 ) -> None:
