@@ -40,7 +40,7 @@ class Event(NamedTuple):
 
 def run_demo() -> tuple[list[Event], list[Event]]:
     """Return the events of the election (steps 1 to 3) and of the fenced write (step 5)."""
-    command = [Path(sys.executable).with_name("aioelect"), "demo"]
+    command = [str(Path(sys.executable).with_name("aioelect")), "demo"]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout  # noqa: S603
     if "machine is busy" in output:
         sys.exit("The demo had to repeat a step. Run this script again when the machine is idle.")
