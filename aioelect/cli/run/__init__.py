@@ -1,5 +1,5 @@
-"""`aioelect run`: a command that never outlives its lock.
+"""`aioelect run`: runs a command, and makes sure that it never outlives its lock.
 
-There are three processes. `aioelect run` holds the lock, and passes each new deadline to the supervisor. The supervisor
-starts the command, and kills it when the deadline has passed or `aioelect run` has died.
+Three processes are involved. `aioelect run` holds the lock, and sends each new deadline to the supervisor. The
+supervisor starts the command, and kills the command if the deadline passes or `aioelect run` dies.
 """

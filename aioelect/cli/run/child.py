@@ -1,4 +1,4 @@
-"""`Child`: the command, as `aioelect run` sees it through the supervisor."""
+"""`Child`: the interface through which `aioelect run` controls its command, by way of the supervisor process."""
 
 import asyncio
 import os
@@ -17,11 +17,12 @@ from aioelect.cli.run import supervisor
 
 
 class Child:
-    """A command and its descendants. The lock must have `on_event` as a listener."""
+    """A command and its descendants. The lock must have `on_event` as a listener, so that it extends the deadline."""
 
     def __init__(self, command: Sequence[str], ttl: float) -> None:
         self._command = command
-        self._grace = ttl / 10  # from SIGTERM to SIGKILL: half of what the lock has left at its deadline
+        # The time from SIGTERM to SIGKILL. At its deadline, the lock has twice this long before it expires.
+        self._grace = ttl / 10
         self._loop = asyncio.get_running_loop()
         self._control: socket.socket | None = None
         self._group: int | None = None
@@ -34,13 +35,13 @@ class Child:
         return self._control is not None
 
     async def run(self, term: Term) -> int:
-        """Run the command, and return its exit code, or -N if signal N has ended it.
+        """Run the command, and return its exit code, or -N if it was terminated by signal N.
 
-        Even a cancellation waits until all its processes have ended.
+        If this call is cancelled, it still waits until all of the command's processes have exited.
         """
-        control, theirs = socket.socketpair()
-        # On an error the socket is closed first, so the supervisor kills everything while we wait for it.
-        with self._start_supervisor(term, theirs), control:
+        control, supervisor_end = socket.socketpair()
+        # After an error, the socket is closed first. The supervisor then kills the command, and exits.
+        with self._start_supervisor(term, supervisor_end), control:
             self._control = control
             self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
             try:
@@ -49,11 +50,11 @@ class Child:
                 had_terminal = self._take_terminal()
                 self._group = None
         if had_terminal and code == -signal.SIGINT and not self._interrupted:
-            os.killpg(0, signal.SIGINT)  # Ctrl-C was also meant for the script that has called us
+            os.killpg(0, signal.SIGINT)  # Ctrl-C was also meant for the script that started this process
         return code
 
     def on_event(self, event: events.Event) -> None:
-        """Move the supervisor's deadline after a renewal, and stop the command after a loss."""
+        """Extend the supervisor's deadline after a renewal, and stop the command if the lock is lost."""
         if isinstance(event, events.Renewed):
             self._send(f"deadline {_deadline(event.term)}")
         elif isinstance(event, events.Lost):
@@ -61,7 +62,7 @@ class Child:
             self._loop.call_later(self._grace, self._signal_group, signal.SIGKILL)  # in case the supervisor hangs
 
     def send_signal(self, number: int) -> None:
-        """Pass a signal on to the command. The second SIGINT kills it."""
+        """Forward a signal to the command. A second SIGINT kills the command."""
         self._send("kill" if number == signal.SIGINT and self._interrupted else f"signal {number}")
         self._interrupted |= number == signal.SIGINT
 
@@ -85,12 +86,12 @@ class Child:
                     "AIOELECT_TOKEN": str(term.token),
                     "AIOELECT_DEADLINE": f"{time.time() + term.remaining():.3f}",
                 },
-                close_fds=False,  # the command inherits our caller's files
-                process_group=0,  # a signal to our whole group must not stop or kill the supervisor
+                close_fds=False,  # the command inherits the file descriptors of our parent process
+                process_group=0,  # a signal to our process group must not stop or kill the supervisor
             )
 
     def _follow(self, control: socket.socket) -> int:
-        """Read the supervisor's reports until the end. This runs in a thread."""
+        """Read the supervisor's reports until the command has ended, and return its code. This runs in a thread."""
         with suppress(ConnectionError), control.makefile() as reports:
             for report in reports:
                 match report.split():
@@ -111,17 +112,17 @@ class Child:
         self.send_signal(signal.SIGTSTP)
 
     def _on_suspended(self, number: int) -> None:
-        if number in (signal.SIGTTIN, signal.SIGTTOU):  # it needs the terminal, perhaps to ask for a password
+        if number in (signal.SIGTTIN, signal.SIGTTOU):  # the command needs the terminal, perhaps for a prompt
             if self._group and supervisor.foreground_group() == os.getpgrp():
                 supervisor.give_terminal(self._group)
                 self.resume()
-        elif self._take_terminal():  # Ctrl-Z has reached only the command
+        elif self._take_terminal():  # Ctrl-Z was only delivered to the command
             self._suspend(0)
         elif self._suspending:
             self._suspend(os.getpid())
 
     def _suspend(self, pid: int) -> None:
-        """Suspend this process too, or with 0 its whole group, so that the shell shows its prompt."""
+        """Suspend this process, or its whole process group if `pid` is 0, so that the shell shows its prompt."""
         self._loop.remove_signal_handler(signal.SIGTSTP)
         os.kill(pid, signal.SIGTSTP)
         self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
@@ -144,11 +145,11 @@ class Child:
 
 
 def _is_interactive() -> bool:
-    """Whether the command gets the terminal without asking. In a pipeline, a pager may need it."""
+    """Return whether to start the command in the foreground. In a pipeline, a pager may need the terminal instead."""
     return all(map(os.isatty, (0, 1, 2))) and supervisor.foreground_group() == os.getpgrp()
 
 
 def _deadline(term: Term) -> float:
-    # In this order, a pause between the two readings can only make the deadline earlier.
+    # The clock is read first, so that a delay between the two calls can only make the deadline earlier.
     now, remaining = supervisor.now(), term.remaining()
     return now + remaining if remaining else float("-inf")

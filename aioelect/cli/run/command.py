@@ -1,7 +1,8 @@
-"""The options of `aioelect run`, its lock and its signals."""
+"""The `aioelect run` command: parses the options, acquires the lock, and handles signals."""
 
 import asyncio
 import logging
+import math
 import os
 import shutil
 import signal
@@ -20,28 +21,39 @@ from aioelect.cli.run.child import Child
 from aioelect.cli.run.supervisor import forwarded_signals
 from aioelect.stores import Store
 
+_DEFAULT_TTL = 15.0
 
-@click.command(context_settings={"allow_interspersed_args": False})  # the command's options are not ours
+
+@click.command(context_settings={"allow_interspersed_args": False})  # options after NAME belong to COMMAND
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
-@click.option("--ttl", type=duration, default="15s", help="How long the lock outlives a crash.")
-@click.option("--wait", type=duration, help="How long to try; 0 tries once.  [default: as long as it takes]")
-@click.option("--min-hold", type=duration, default="0", help="Keep the lock for at least this long.")
-@click.option("--permits", type=int, help="Use a semaphore, so that this many may run at a time.")
-@click.option("--identity", help="What others see as the holder.  [default: host name and process id]")
+@click.option(
+    "--ttl",
+    type=duration,
+    help="How long it takes the lock to expire after a crash.  [default: 15s, or --min-hold if that is longer]",
+)
+@click.option("--wait", type=duration, help="How long to wait for the lock. 0 makes one attempt.  [default: no limit]")
+@click.option(
+    "--min-hold",
+    type=duration,
+    default="0",
+    help="Keep the lock for at least this long, even if the command exits sooner.",
+)
+@click.option("--permits", type=int, help="Use a semaphore, so that this many commands can run at the same time.")
+@click.option("--identity", help="The name that is shown as the holder.  [default: host name and process ID]")
 @click.option(
     "--conflict-exit-code",
     type=click.IntRange(0, 255),
     default=Exit.NOT_ACQUIRED.value,
-    help="The exit code if others had the lock for the whole wait.",
+    help="The exit code if the lock could not be acquired within --wait.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Log what happens on stderr.")
+@click.option("-v", "--verbose", is_flag=True, help="Log each step to stderr.")
 @partial(with_store, create=True)
 async def run(
     store: Store,
     name: str,
     command: Sequence[str],
-    ttl: float,
+    ttl: float | None,
     wait: float | None,
     min_hold: float,
     permits: int | None,
@@ -49,22 +61,27 @@ async def run(
     conflict_exit_code: int,
     verbose: bool,
 ) -> int:
-    """Run a command under the lock NAME.
+    """Run a command while holding the lock NAME.
 
-    The command gets your terminal and your signals, and the fencing token in AIOELECT_TOKEN. Its exit code is passed
-    on. What it leaves running is stopped before the lock is released.
+    The command can use the terminal, receives the signals sent to aioelect, and finds the fencing token in
+    AIOELECT_TOKEN. aioelect exits with the command's exit code. Any processes that the command leaves running are
+    stopped before the lock is released.
 
-    If the lock is lost, or was not renewed for 0.8 ttl, the command gets SIGTERM, and SIGKILL 0.1 ttl later. The exit
-    code is then 76.
+    If the lock is lost, or could not be renewed for 0.8 ttl, the command receives SIGTERM, and SIGKILL 0.1 ttl later.
+    The exit code is then 76.
+
+    Durations are written like 0.5, 15s, 2m, 1h or 1d.
     """
     dashes, *command = command
     if dashes != "--" or not command:
-        raise click.UsageError("Write it in this order: aioelect run [OPTIONS] NAME -- COMMAND...")
+        raise click.UsageError("Expected the arguments in this order: aioelect run [OPTIONS] NAME -- COMMAND...")
     if shutil.which(command[0]) is None:
         return _cannot_run(command[0])
     if verbose:
         logging.getLogger("aioelect").setLevel(logging.DEBUG)
 
+    if ttl is None:
+        ttl = max(_DEFAULT_TTL, math.ceil(min_hold))  # a lock can't be kept for longer than its ttl
     child = Child(command, ttl)
     make_lock = FencedLock if permits is None else partial(Semaphore, permits=permits)
     lock = make_lock(store, name, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, listeners=[child.on_event])
@@ -76,11 +93,12 @@ async def run(
             async with lock as term:
                 return await child.run(term)
         except NotAcquired as error:
-            if conflict_exit_code:  # otherwise it is expected, and cron would mail the message
-                warn(f"{name!r} is held by {error.holder or 'somebody else'}: try again later, or pass a longer --wait")
+            if conflict_exit_code:  # with code 0, a conflict is expected, and cron would email the message
+                holder = error.holder or "another instance"
+                warn(f"{name!r} is held by {holder}: try again later, or pass a longer --wait")
             return conflict_exit_code
         except LeaseLost:
-            pass  # the log has said why
+            pass  # the reason has already been logged
         return Exit.LOST
 
     return await _handle_signals(asyncio.create_task(run_locked()), child)
@@ -95,13 +113,13 @@ def _cannot_run(program: str) -> Exit:
 
 
 async def _announce_wait(store: Store, name: str) -> None:
-    with suppress(StoreError):  # acquiring will report it
+    with suppress(StoreError):  # the acquisition will report the same error
         if holder := await store.holder(name, timeout=2):
-            warn(f"waiting for {name!r}, which is held by {holder.identity or 'somebody else'}")
+            warn(f"waiting for {name!r}, which is held by {holder.identity or 'another instance'}")
 
 
 async def _handle_signals(task: asyncio.Task[int], child: Child) -> int:
-    """Await the task. Signals end its wait for the lock, or go to the command once that has started."""
+    """Await the task. Signals cancel it while it waits for the lock, and are forwarded once the command has started."""
     received = 0
 
     def on_signal(number: int) -> None:
