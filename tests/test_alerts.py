@@ -16,16 +16,19 @@ DASHBOARD = json.loads((ROOT / "deploy" / "grafana" / "aioelect.json").read_text
 SERVICE = """
 import asyncio
 from prometheus_client import start_http_server
-from aioelect import Elector, Scheduler
+from aioelect import Elector, FencedLock, Scheduler
 from aioelect.testing import Faults, MemoryStore
 
 store = Faults(MemoryStore())
 scheduler = Scheduler(store, "shop")
 scheduler.job(0.5, name="good")(lambda: None)
+scheduler.job(0.5, name="paused")(lambda: None)
 scheduler.job(0.5, name="bad")(lambda: 1 / 0)
+scheduler.job(0.5, name="stuck")(asyncio.Event().wait)
 
 async def main():
-    async with scheduler.running(), Elector(store, "leader", ttl=600) as elector:
+    async with scheduler.running(), Elector(store, "leader", ttl=600) as elector, FencedLock(store, "ledger"):
+        await scheduler.pause("paused")
         await store.lose(await elector.wait_elected())
         await elector.wait_elected()
         emit(event="up", port=start_http_server(0, "127.0.0.1")[0].server_port)
@@ -36,7 +39,7 @@ asyncio.run(main())
 
 
 @pytest.mark.full
-def test_rules() -> None:
+def test_the_alert_rules_pass_their_promtool_tests() -> None:
     promtool("test", "rules", "aioelect.rules.test.yml", cwd=RULES.parent)
 
 

@@ -1,4 +1,4 @@
-# Three instances, of which one leads. KubernetesStore() finds its credentials and namespace in the pod.
+# Runs three instances, one of which is the leader. KubernetesStore() uses the pod's service account and namespace.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# The rights that KubernetesStore needs. Add the verb "list" if you want to run `aioelect ls`.
+# The permissions that KubernetesStore needs. Add the verb "list" if you want to run `aioelect ls`.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
