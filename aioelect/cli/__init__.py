@@ -1,4 +1,4 @@
-"""The `aioelect` command line. It needs the extra [cli]; nothing else in the package imports it."""
+"""The `aioelect` command line. It requires the extra [cli], so no other part of the package imports it."""
 
 import sys
 

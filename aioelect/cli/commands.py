@@ -7,23 +7,24 @@ import click
 
 from aioelect import AioelectError, __version__
 from aioelect._util.passwords import masked
+from aioelect.cli.control import cancel, pause, resume, trigger
 from aioelect.cli.demo.story import demo
 from aioelect.cli.doctor import doctor
 from aioelect.cli.exits import Exit, exit_code
-from aioelect.cli.jobs import jobs
-from aioelect.cli.locks import ls, show, step_down, watch
+from aioelect.cli.jobs import history, jobs
+from aioelect.cli.locks import ls, show, watch
 from aioelect.cli.output import warn
-from aioelect.cli.release import release
+from aioelect.cli.release import release, step_down
 from aioelect.cli.run.command import run
 
 
 @click.group(
-    commands=[run, ls, show, watch, jobs, step_down, release, doctor, demo],
+    commands=[run, ls, show, watch, step_down, release, jobs, history, pause, resume, cancel, trigger, doctor, demo],
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
 )
 @click.version_option(__version__)
 def cli() -> None:
-    """Locks, leader election and scheduled jobs."""
+    """Inspect and control distributed locks, leader elections and scheduled jobs."""
 
 
 def run_command_line() -> int:
@@ -33,7 +34,7 @@ def run_command_line() -> int:
         code = cli.main(prog_name="aioelect", standalone_mode=False) or 0
     except click.UsageError as error:
         click.echo(masked(error.format_message()), err=True)
-        return Exit.USAGE  # not click's 2, which many commands under `run` use themselves
+        return Exit.USAGE  # click uses 2, but that would be confused with the exit code of a command under `run`
     except click.ClickException as error:
         warn(error.message)
         return Exit.FAILED
@@ -42,7 +43,7 @@ def run_command_line() -> int:
     except AioelectError as error:
         warn(error)
         return exit_code(error)
-    if code == -signal.SIGINT:  # a shell abandons its script only if we die of the signal too
+    if code == -signal.SIGINT:  # a shell only aborts its script if this process is also terminated by the signal
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.raise_signal(signal.SIGINT)
     return code if code >= 0 else 128 - code

@@ -1,4 +1,4 @@
-"""Our own exit codes. They follow sysexits.h and the shells."""
+"""The exit codes of the command line. They follow the conventions of sysexits.h, timeout(1) and the shells."""
 
 import enum
 
@@ -6,7 +6,7 @@ from aioelect import AioelectError, ConfigurationError, StoreRejected, StoreUnav
 
 
 class Exit(enum.IntEnum):
-    """Why the program has ended."""
+    """The reason why a command did not succeed."""
 
     FAILED = 1
     USAGE = 64
@@ -14,13 +14,14 @@ class Exit(enum.IntEnum):
     NOT_ACQUIRED = 75
     LOST = 76
     REJECTED = 77
+    STILL_RUNNING = 124
     NOT_EXECUTABLE = 126
     NOT_FOUND = 127
     INTERRUPTED = 130
 
 
 def exit_code(error: AioelectError) -> Exit:
-    """Return the code for an error that any command may meet."""
+    """Return the exit code for an error that a command has not handled itself."""
     match error:
         case ConfigurationError():
             return Exit.USAGE

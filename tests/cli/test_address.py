@@ -1,4 +1,4 @@
-"""Each kind of address, and the passwords in them."""
+"""The command line with each kind of store URL, and the handling of passwords in URLs."""
 
 import json
 import sys
@@ -20,16 +20,16 @@ async def check_commands(shell: Shell, url: str, name: str) -> None:
         inner = str(AIOELECT), *command, "--json", "--store", url
         run = await shell.call("run", "--store", url, "--identity=pod-a", name, "--", *inner)
         assert (name, "pod-a") in [(lock["name"], lock["holder"]["identity"]) for lock in json.loads(run.out)]
-    assert "no jobs" in (await shell.call("jobs", name, "--store", url, code=1)).err
+    assert "no scheduler" in (await shell.call("jobs", name, "--store", url, code=1)).err
 
 
-async def test_sentinel(shell: Shell, sentinel: SentinelGroup, name: str) -> None:
+async def test_commands_work_on_redis_sentinel(shell: Shell, sentinel: SentinelGroup, name: str) -> None:
     hosts = ",".join(f"127.0.0.1:{one.port}" for one in sentinel.sentinels)
     await check_commands(shell, f"redis+sentinel://{hosts}/{sentinel.name}/2", name)
     assert "db2" in sentinel.master.info("keyspace")
 
 
-async def test_cluster(shell: Shell, shared_cluster: Cluster, name: str) -> None:
+async def test_commands_work_on_redis_cluster(shell: Shell, shared_cluster: Cluster, name: str) -> None:
     await check_commands(shell, f"redis+cluster://127.0.0.1:{shared_cluster.nodes[0].port}", name)
 
 
@@ -44,7 +44,7 @@ async def test_inspection_reports_a_missing_sqlite_file(shell: Shell, tmp_path: 
     assert not (tmp_path / "locks.db").exists()
 
 
-async def test_postgres(shell: Shell, postgres: str, name: str) -> None:
+async def test_commands_work_on_postgres(shell: Shell, postgres: str, name: str) -> None:
     await check_commands(shell, postgres, name)
 
 
@@ -56,14 +56,16 @@ async def test_commands_work_on_consul(shell: Shell, consul: Consul, name: str) 
     await check_commands(shell, f"consul://127.0.0.1:{consul.port}", name)
 
 
-async def test_etcd(shell: Shell, etcd: Etcd, name: str) -> None:
+async def test_commands_work_on_etcd(shell: Shell, etcd: Etcd, name: str) -> None:
     await check_commands(shell, "etcd://" + ",".join(url.removeprefix("http://") for url in etcd.urls), name)
 
 
 @pytest.mark.timeout(180)
-async def test_kubernetes(shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_work_on_kubernetes(
+    shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
-    assert "nobody holds" in (await shell.call("show", name, "--store=kubernetes://")).out
+    assert "is not held" in (await shell.call("show", name, "--store=kubernetes://", code=1)).err
     kubernetes.allow("list")
     await check_commands(shell, f"kubernetes://{kubernetes.namespace}", name)
 
@@ -83,7 +85,7 @@ async def test_password_from_the_environment_stays_out_of_the_process_list(shell
 
 
 @pytest.mark.parametrize(("module", "extra"), [("click", "[cli]"), ("asyncpg", "[postgres]")])
-async def test_missing_extra(shell: Shell, module: str, extra: str) -> None:
+async def test_a_missing_extra_is_named_in_the_error(shell: Shell, module: str, extra: str) -> None:
     script = f"import sys; sys.modules[{module!r}] = None; from aioelect.cli import main; main()"
     command = shell.start(sys.executable, "-c", script, "ls", "--store=postgresql://localhost/app")
     assert await command.exited() != 0 and extra in command.err
