@@ -79,6 +79,35 @@ async def test_elector_campaigns_again_after_a_term_ends_early(elector: Elector,
 
 
 @virtual_time
+async def test_result_of_work_that_was_asked_to_stop_is_discarded(elector: Elector) -> None:
+    async def work(term: Term) -> int:
+        if term.token == 1:
+            term.resign()
+        return term.token
+
+    assert await elector.run(work) == 2
+
+
+@virtual_time
+async def test_elector_campaigns_again_if_a_term_ends_before_its_work_starts(store: MemoryStore) -> None:
+    def resign_first_term(event: events.Event) -> None:
+        if isinstance(event, events.Acquired) and event.term.token == 1:
+            event.term.resign()
+
+    elector = Elector(store, "a", shutdown_timeout=0, listeners=[resign_first_term])
+    assert await elector.run(lambda term: asyncio.sleep(0, term.token)) == 2
+
+
+@virtual_time
+async def test_elector_campaigns_again_immediately_after_a_loss(elector: Elector, faults: Faults) -> None:
+    elapsed = stopwatch()
+    async with elector:
+        await faults.lose(await elector.wait_elected())
+        await elector.wait_elected()
+    assert elapsed() == 0
+
+
+@virtual_time
 async def test_work_that_swallows_cancellations_ends_before_another_instance_leads(
     elector: Elector, faults: Faults, store: MemoryStore
 ) -> None:
@@ -224,6 +253,32 @@ async def test_failing_work_is_retried_with_backoff(
         await asyncio.sleep(100)
         assert elector.health().live
     assert 20 < caplog.text.count("the work raised") < 50
+
+
+@virtual_time
+async def test_backoff_starts_over_once_the_work_has_run_for_a_ttl(elector: Elector) -> None:
+    elapsed, starts = stopwatch(), list[float]()
+
+    async def work(_: Term) -> None:
+        starts.append(elapsed())
+        await asyncio.sleep(20 if len(starts) >= 10 else 0)
+        await fail()
+
+    async with elector.running(work):
+        await asyncio.sleep(45)
+    assert starts[9] - starts[8] > 2
+    assert starts[10] - starts[9] < 20.2
+
+
+@virtual_time
+async def test_elector_whose_token_source_fails_lets_another_instance_lead(store: MemoryStore) -> None:
+    async def tokens(_: str) -> int:
+        raise KeyError
+
+    async with Elector(Faults(store), "a", tokens=tokens) as failing:
+        await asyncio.sleep(1)
+        assert failing.health().live and not failing.health().ready
+        assert await Elector(store, "a").run(lambda _: asyncio.sleep(0, "done")) == "done"
 
 
 @virtual_time

@@ -99,6 +99,39 @@ async def test_cancelled_callers_do_not_block_later_requests() -> None:
     await use_lock(store, "a", 0)
 
 
+@virtual_time
+async def test_caller_that_is_cancelled_just_as_it_is_admitted_frees_its_slot() -> None:
+    class OneAtATime(MemoryStore):
+        max_in_flight = 2  # acquisitions may use half of this
+
+    store = OneAtATime()
+    for turns in range(10):
+        first, second = (asyncio.create_task(use_lock(store, name, 0)) for name in "ab")
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        second.cancel()
+        await asyncio.wait({first, second})
+    await use_lock(store, "a", 0)
+
+
+@virtual_time
+async def test_acquisitions_use_half_of_the_limit_on_requests_in_flight() -> None:
+    store = SerialStore()
+    for _ in range(2):  # the first burst must leave the limit unchanged
+        store.requests.clear()
+        async with burst(store, 30, 0):
+            await asyncio.sleep(0.01)
+            assert store.requests == {"acquire": 10}
+
+
+@virtual_time
+async def test_one_timeout_fails_no_queued_caller_while_the_store_responds_to_others() -> None:
+    faults = Faults(SerialStore())
+    faults.drop_replies(1)
+    results = await asyncio.gather(*(use_lock(faults, str(n), 0) for n in range(100)), return_exceptions=True)
+    assert results.count(None) == 99
+
+
 @pytest.mark.parametrize(("wait", "limit"), [(0, 5), (5, 10)])
 @virtual_time
 async def test_queued_callers_fail_promptly_if_the_store_stops_answering(wait: float, limit: float) -> None:
@@ -164,16 +197,17 @@ async def test_timeouts_shrink_again_when_the_store_is_fast() -> None:
     assert elapsed() == 2.1
 
 
+@pytest.mark.parametrize(("ttl", "expected"), [(60, [5, 10, 10, 10]), (3, [1, 2, 2.4, 2.4])])
 @virtual_time
-async def test_timeouts_stop_growing_at_ten_seconds() -> None:
+async def test_timeouts_stop_growing_at_ten_seconds_or_at_the_deadline(ttl: float, expected: list[float]) -> None:
     faults, durations = Faults(MemoryStore()), []
     faults.partition()
     for _ in range(4):
         elapsed = stopwatch()
         with suppress(StoreUnavailable):
-            await Elector(faults, "a", ttl=60).leader()
+            await Elector(faults, "a", ttl=ttl).leader()
         durations.append(elapsed())
-    assert durations == [5, 10, 10, 10]
+    assert durations == expected
 
 
 class SlowRenewals(MemoryStore):
@@ -204,6 +238,27 @@ async def test_at_most_two_renewals_are_in_flight() -> None:
         async with FencedLock(store, "a"):
             await forever()
     assert store.peak_in_flight == 2
+
+
+@virtual_time
+async def test_release_cancels_the_renewals_in_flight() -> None:
+    store = SlowRenewals(100)
+    async with FencedLock(store, "a"):
+        await asyncio.sleep(8)
+        assert store.in_flight == 2
+    await asyncio.sleep(0.1)
+    assert store.in_flight == 0
+
+
+@virtual_time
+async def test_lost_renewal_reply_is_retried_in_time_even_if_the_store_was_slow() -> None:
+    faults = Faults(MemoryStore())
+    async with FencedLock(faults, "a"):
+        faults.delay(2.2)
+        await asyncio.sleep(9.9)
+        faults.heal()
+        faults.drop_replies(1)
+        await asyncio.sleep(30)
 
 
 @virtual_time

@@ -131,13 +131,14 @@ async def test_process_lets_another_process_go_first_after_four_terms_in_a_row()
     assert "".join(order) == "1234x56"
 
 
+@pytest.mark.parametrize("kind", [FencedLock, partial(Semaphore, permits=1)], ids=["lock", "semaphore"])
 @virtual_time
-async def test_min_hold_keeps_the_lock_after_the_block_without_delaying_the_caller() -> None:
+async def test_min_hold_keeps_the_lock_after_the_block_without_delaying_the_caller(kind: type[FencedLock]) -> None:
     store, elapsed = MemoryStore(), stopwatch()
-    async with FencedLock(store, "a", min_hold=5):
+    async with kind(store, "a", min_hold=5):
         await asyncio.sleep(1)
     assert elapsed() == 1
-    async with FencedLock(store, "a"):
+    async with kind(store, "a"):
         assert elapsed() == 5
 
 

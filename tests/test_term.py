@@ -7,12 +7,12 @@ import asyncio
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Literal
+from typing import Any, Literal
 
 import anyio
 import pytest
 
-from aioelect import FencedLock, LeaseLost, StoreUnavailable, Term
+from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StoreRejected, StoreUnavailable, Term
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
@@ -44,6 +44,34 @@ async def test_lock_survives_two_lost_renewal_replies(faults: Faults, lock: Fenc
         faults.delay(0.6)
         faults.drop_replies(2)
         await asyncio.sleep(100)
+
+
+@virtual_time
+async def test_rejected_renewal_is_retried_until_the_deadline(faults: Faults, lock: FencedLock) -> None:
+    error, elapsed = StoreRejected("wrong password"), stopwatch()
+    with pytest.raises(LeaseLost) as caught:
+        async with lock:
+            faults.fail_next(1000, request="renew", error=error)
+            await forever()
+    assert (elapsed(), caught.value.__cause__) == (8, error)
+
+
+@virtual_time
+async def test_renew_raises_if_the_lock_was_lost(faults: Faults, lock: FencedLock) -> None:
+    term = await lock.acquire()
+    faults.fail_next(request="renew")  # the term doesn't learn of the loss yet
+    await faults.lose(term)
+    with pytest.raises(LeaseLost):
+        await term.renew()
+
+
+@virtual_time
+async def test_renew_after_the_release_raises_without_a_request(faults: Faults, lock: FencedLock) -> None:
+    async with lock as term:
+        pass
+    faults.partition()
+    with pytest.raises(NotHeld):
+        await term.renew()
 
 
 @virtual_time
@@ -115,6 +143,35 @@ async def test_deadline_counts_the_time_that_the_machine_was_suspended(lock: Fen
             assert not term.is_valid
             await forever()
     assert elapsed() == 3.3
+
+
+@virtual_time
+async def test_check_raises_lease_lost_before_the_event_loop_has_noticed_the_deadline(lock: FencedLock) -> None:
+    term = await lock.acquire()
+    pause(8.1)
+    with pytest.raises(LeaseLost):
+        term.check()
+
+
+@pytest.mark.parametrize("renewal", ["fails", "succeeds late"])
+@virtual_time
+async def test_suspend_during_a_renewal_cancels_the_block_when_that_renewal_ends(
+    faults: Faults, lock: FencedLock, renewal: str
+) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost) as caught:
+        async with lock:
+            if renewal == "fails":
+                faults.fail_next(1000, request="renew")
+            else:
+                faults.delay(0, 1.8)
+            await asyncio.sleep(5)
+            suspend(3600)  # the timer for the deadline doesn't count this time, so it would fire only at 8 s
+            try:
+                await forever()
+            finally:
+                assert elapsed() < 5.5
+    assert caught.value.reason == "expired"
 
 
 @virtual_time
@@ -285,6 +342,31 @@ async def test_every_follows_the_missed_policy_and_ends_with_the_term(
         steps.append(elapsed())
         await asyncio.sleep(3.5 if steps == [0] else 0)
     assert (steps, elapsed()) == (expected, 5.5)
+
+
+@virtual_time
+async def test_every_can_wait_for_one_interval_before_the_first_iteration(lock: FencedLock) -> None:
+    term, elapsed = await lock.acquire(), stopwatch()
+    asyncio.get_running_loop().call_later(35, term.resign)
+    assert [elapsed() async for _ in term.every(10, immediately=False)] == [10, 20, 30]
+
+
+@virtual_time
+async def test_jitter_delays_each_iteration_without_changing_the_rate(lock: FencedLock) -> None:
+    term, elapsed = await lock.acquire(), stopwatch()
+    asyncio.get_running_loop().call_later(99, term.resign)
+    times = [elapsed() async for _ in term.every(5, jitter=2)]
+    assert len(times) == 20
+    assert 0 < max(time % 5 for time in times) <= 2
+
+
+@pytest.mark.parametrize(("argument", "value"), [("interval", 0), ("jitter", 2), ("missed", "all")])
+@virtual_time
+async def test_every_rejects_an_invalid_argument(lock: FencedLock, argument: str, value: object) -> None:
+    term = await lock.acquire()
+    arguments: dict[str, Any] = {"interval": 1, argument: value}
+    with pytest.raises(ConfigurationError, match=f"^{argument}"):
+        term.every(**arguments)
 
 
 @pytest.mark.parametrize("lost_first", ["a", "b"])

@@ -1,0 +1,49 @@
+"""What `health()` reports, and how an elector in the background reports its errors."""
+
+import asyncio
+
+import pytest
+
+from aioelect import ConfigurationError, Elector, UsageError
+from aioelect.health import Health
+from aioelect.testing import Faults, MemoryStore, virtual_time
+
+
+@virtual_time
+async def test_health_follows_the_start_the_election_and_the_stop() -> None:
+    elector = Elector(MemoryStore(), "a")
+    stopped = Health(live=True, ready=False, leading=False, running=False, problems=("the elector is not running",))
+    assert elector.health() == stopped
+    async with elector:
+        assert elector.health() == Health(live=True, ready=True, leading=False, running=True, problems=())
+        await elector.wait_elected()
+        assert elector.health() == Health(live=True, ready=True, leading=True, running=True, problems=())
+    assert elector.health() == stopped
+
+
+@virtual_time
+async def test_leader_is_not_ready_while_a_renewal_is_overdue() -> None:
+    faults = Faults(MemoryStore())
+    async with Elector(faults, "a") as elector:
+        term = await elector.wait_elected()
+        faults.drop_replies(2, request="renew")
+        await asyncio.sleep(7.5)  # the renewal was sent after 5 s, and is overdue 2.1 s later
+        assert elector.health().problems == ("the last request to the store failed: timeout",)
+        await asyncio.sleep(4)
+        assert elector.health().ready and term.is_valid
+
+
+@virtual_time
+async def test_error_that_stops_an_elector_is_logged_and_raised_on_exit(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(ConfigurationError, match="async def"):
+        async with Elector(MemoryStore(), "a").running(repr) as elector:  # type: ignore[arg-type]
+            await asyncio.sleep(1)
+            assert "stopped after an error" in elector.health().problems[0]
+            assert "stopped after an error" in caplog.text
+
+
+@virtual_time
+async def test_stop_outside_the_event_loop_raises() -> None:
+    async with Elector(MemoryStore(), "a") as elector:
+        with pytest.raises(UsageError, match="call_soon_threadsafe"):
+            await asyncio.to_thread(elector.stop)

@@ -1,0 +1,144 @@
+"""The events that locks and electors report to their listeners, and the log messages for them."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TypeVar
+from unittest.mock import ANY
+
+import pytest
+
+from aioelect import Elector, FencedLock, Lease, LeaseLost, StoreRejected, StoreUnavailable, events
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever, ignore_cancellation
+
+E = TypeVar("E", bound=events.Event)
+
+
+class Recorder(list[events.Event]):
+    def __call__(self, event: events.Event) -> None:
+        self.append(event)
+
+    def of_type(self, kind: type[E]) -> list[E]:
+        return [event for event in self if isinstance(event, kind)]
+
+
+@pytest.fixture
+def seen() -> Recorder:
+    return Recorder()
+
+
+@pytest.fixture
+def faults() -> Faults:
+    return Faults(MemoryStore())
+
+
+@pytest.fixture
+def lock(faults: Faults, seen: Recorder) -> FencedLock:
+    return FencedLock(faults, "a", ttl=10, listeners=[seen])
+
+
+@virtual_time
+async def test_term_reports_its_start_its_renewals_and_its_end(lock: FencedLock, seen: Recorder) -> None:
+    async with lock as term:
+        await asyncio.sleep(4)
+    assert seen == [
+        events.Acquired("a", "lock", term, waited=ANY, failover=None),
+        events.Renewed("a", "lock", term),
+        events.Ended("a", "lock", term, held=ANY, reason="released", already_lost=False),
+    ]
+
+
+@virtual_time
+async def test_handover_reports_the_wait_but_no_failover(faults: Faults, lock: FencedLock, seen: Recorder) -> None:
+    previous = await Lease(Faults(faults), "a").acquire()
+    asyncio.get_running_loop().call_later(3, previous.resign)
+    await lock.acquire()
+    assert [(round(event.waited), event.failover) for event in seen.of_type(events.Acquired)] == [(3, None)]
+
+
+@virtual_time
+async def test_loss_is_reported_and_logged(
+    faults: Faults, lock: FencedLock, seen: Recorder, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(LeaseLost) as caught:
+        async with lock as term:
+            await faults.lose(term)
+    assert seen.of_type(events.Lost) == [events.Lost("a", "lock", term, caught.value)]
+    assert (caught.value.name, caught.value.token) == ("a", term.token)
+    assert str(caught.value) in caplog.messages
+
+
+@virtual_time
+async def test_error_in_a_task_is_reported(lock: FencedLock, seen: Recorder) -> None:
+    async def fail() -> None:
+        raise KeyError
+
+    with pytest.raises(KeyError) as caught:
+        async with lock as term:
+            term.start_soon(fail)
+            await forever()
+    assert seen.of_type(events.WorkFailed) == [events.WorkFailed("a", "lock", caught.value)]
+
+
+@virtual_time
+async def test_work_that_ignores_cancellation_for_a_ttl_is_reported(faults: Faults, seen: Recorder) -> None:
+    with pytest.raises(LeaseLost) as caught:
+        async with FencedLock(faults, "a", ttl=1, listeners=[seen]) as term:
+            term.resign()
+            await ignore_cancellation(1.5)
+    assert seen.of_type(events.WorkOverran) == [events.WorkOverran("a", "lock", term)]
+    assert caught.value.reason == "overrun"
+
+
+@pytest.mark.parametrize("failing", ["acquire", "renew", "release"])
+@virtual_time
+async def test_failed_requests_are_counted_and_the_first_is_logged(
+    faults: Faults, lock: FencedLock, seen: Recorder, failing: events.Request, caplog: pytest.LogCaptureFixture
+) -> None:
+    error = StoreUnavailable("connection reset")
+    faults.fail_next(2, request=failing, error=error)
+    async with lock:
+        await asyncio.sleep(5)
+    assert seen.of_type(events.RequestFailed) == [events.RequestFailed("a", "lock", failing, error, n) for n in (1, 2)]
+    assert caplog.text.count("connection reset") == 1
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(StoreUnavailable, 3), (StoreRejected, 1)])
+@virtual_time
+async def test_release_makes_three_attempts_unless_it_is_rejected(
+    faults: Faults, lock: FencedLock, seen: Recorder, error: type[Exception], attempts: int
+) -> None:
+    async with lock:
+        faults.fail_next(1000, error=error("a simulated failure"))
+    assert len(seen.of_type(events.RequestFailed)) == attempts
+
+
+@virtual_time
+async def test_elector_reports_the_start_and_the_end_of_its_campaign(faults: Faults, seen: Recorder) -> None:
+    await Elector(faults, "a", listeners=[seen]).run(lambda _: asyncio.sleep(0))
+    expected = [events.CampaignChanged("a", "election", active, ttl=15) for active in (True, False)]
+    assert seen.of_type(events.CampaignChanged) == expected
+
+
+@virtual_time
+async def test_leadership_is_logged_at_info_level_but_locks_are_not(
+    faults: Faults, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "aioelect")
+    async with Elector(faults, "election").lead(), FencedLock(faults, "lock"):
+        pass
+    assert [message.partition(":")[0] for message in caplog.messages] == ["election"] * 2
+
+
+@virtual_time
+async def test_similar_warnings_are_limited_to_three_a_minute(
+    faults: Faults, lock: FencedLock, caplog: pytest.LogCaptureFixture
+) -> None:
+    for minute in 1, 2:
+        for _ in range(5):
+            with suppress(LeaseLost):
+                async with lock as term:
+                    await faults.lose(term)
+        assert caplog.text.count("is lost") == 3 * minute
+        await asyncio.sleep(61)

@@ -1,0 +1,237 @@
+"""The work of a term: its tasks and threads, and the order in which they end."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+
+import pytest
+
+from aioelect import Elector, FencedLock, LeaseLost, NotHeld, Term, UsageError
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever, is_held, stopwatch
+
+
+@pytest.fixture
+def faults() -> Faults:
+    return Faults(MemoryStore())
+
+
+@pytest.fixture
+def lock(faults: Faults) -> FencedLock:
+    return FencedLock(faults, "a", ttl=10)
+
+
+async def swallow_one_cancellation() -> None:
+    with suppress(asyncio.CancelledError):
+        await forever()
+
+
+async def fail() -> None:
+    raise KeyError
+
+
+# Cancellation
+
+
+@virtual_time
+async def test_block_does_not_swallow_the_cancellation_of_a_future_that_it_awaits(lock: FencedLock) -> None:
+    future = asyncio.Future[None]()
+    future.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        async with lock:
+            await future
+
+
+@virtual_time
+async def test_task_is_not_cancelled_after_its_block_has_ended(faults: Faults, lock: FencedLock) -> None:
+    with pytest.raises(LeaseLost):
+        async with lock as term:
+            term.resign()
+            await swallow_one_cancellation()
+            await faults.lose(term)  # this reschedules the second cancellation
+            await forever()
+    await asyncio.sleep(10)
+
+
+@virtual_time
+async def test_loss_cancels_a_task_at_once_even_if_it_was_cancelled_before(faults: Faults, lock: FencedLock) -> None:
+    task, elapsed = asyncio.current_task(), stopwatch()
+    assert task
+    with pytest.raises(asyncio.CancelledError):
+        async with lock as term:
+            task.cancel()
+            await swallow_one_cancellation()
+            await faults.lose(term)
+            await forever()
+    assert elapsed() == 0
+
+
+@virtual_time
+async def test_loss_shortens_the_grace_period_of_a_task(faults: Faults, lock: FencedLock) -> None:
+    async def slow_cleanup() -> None:
+        await swallow_one_cancellation()
+        await forever()
+
+    term = await lock.acquire()
+    term.start_soon(slow_cleanup)
+    await asyncio.sleep(0.1)
+    term.resign()
+    await asyncio.sleep(0.1)
+    elapsed = stopwatch()
+    await faults.lose(term)
+    await term.release()
+    assert elapsed() == 1
+
+
+@pytest.mark.parametrize(("ttl", "grace"), [(3, 0.3), (60, 1)])
+@virtual_time
+async def test_grace_period_after_a_loss_is_a_tenth_of_the_ttl_and_at_most_a_second(
+    faults: Faults, ttl: float, grace: float
+) -> None:
+    elapsed = stopwatch()
+    with pytest.raises(LeaseLost):
+        async with FencedLock(faults, "a", ttl=ttl) as term:
+            with suppress(asyncio.CancelledError):
+                await faults.lose(term)
+                await forever()
+            await forever()
+    assert elapsed() == grace
+
+
+# Draining
+
+
+@pytest.mark.parametrize(("block_ends_by", "released_at"), [("return", 5), ("error", 1), ("timeout", 2)])
+@virtual_time
+async def test_tasks_of_a_resigned_leader_may_finish_unless_its_block_fails_or_is_cancelled(
+    faults: Faults, block_ends_by: str, released_at: float
+) -> None:
+    elapsed = stopwatch()
+    with suppress(KeyError, TimeoutError):
+        async with asyncio.timeout(2 if block_ends_by == "timeout" else None), Elector(faults, "a").lead() as term:
+            term.start_soon(asyncio.sleep, 5)
+            term.resign()
+            await asyncio.sleep(1)
+            if block_ends_by == "error":
+                await fail()
+    assert elapsed() == released_at and not await is_held(faults)
+
+
+@virtual_time
+async def test_resigned_leader_releases_the_lock_as_soon_as_its_block_ends(faults: Faults) -> None:
+    elapsed = stopwatch()
+    async with Elector(faults, "a").lead() as term:
+        term.resign()
+        await asyncio.sleep(1)
+    assert elapsed() == 1
+
+
+# Errors
+
+
+@virtual_time
+async def test_release_raises_the_error_of_a_task(lock: FencedLock) -> None:
+    term = await lock.acquire()
+    term.start_soon(fail)
+    await asyncio.sleep(1)
+    with pytest.raises(KeyError):
+        await term.release()
+
+
+@virtual_time
+async def test_error_in_the_cleanup_of_a_task_takes_precedence_over_the_loss(faults: Faults, lock: FencedLock) -> None:
+    async def failing_cleanup() -> None:
+        await swallow_one_cancellation()
+        await fail()
+
+    with pytest.raises(KeyError):
+        async with lock as term:
+            term.start_soon(failing_cleanup)
+            await asyncio.sleep(1)
+            await faults.lose(term)
+            await forever()
+
+
+@virtual_time
+async def test_task_that_raises_lease_lost_after_a_loss_has_not_failed(faults: Faults, lock: FencedLock) -> None:
+    async def check_during_cleanup() -> None:
+        await swallow_one_cancellation()
+        term.check()
+
+    term = await lock.acquire()
+    term.start_soon(check_during_cleanup)
+    await asyncio.sleep(1)
+    await faults.lose(term)
+    assert await term.release() is False
+
+
+@virtual_time
+async def test_task_that_loses_a_lock_of_its_own_has_failed(faults: Faults, lock: FencedLock) -> None:
+    async def lose_another_lock() -> None:
+        async with FencedLock(faults, "b") as inner:
+            await faults.lose(inner)
+
+    with pytest.raises(LeaseLost, match="'b'"):
+        async with lock as term:
+            term.start_soon(lose_another_lock)
+            await forever()
+
+
+# Threads
+
+
+@virtual_time
+async def test_thread_receives_the_arguments_and_the_context(lock: FencedLock) -> None:
+    variable = ContextVar[int]("variable")
+    variable.set(1)
+    async with lock as term:
+        assert await term.to_thread(lambda argument: (variable.get(), argument), 2) == (1, 2)
+
+
+@virtual_time
+async def test_threads_do_not_wait_for_each_other(faults: Faults) -> None:
+    barrier = threading.Barrier(33)  # asyncio's default executor has at most 32 threads
+    async with FencedLock(faults, "a", ttl=600) as term:
+        await asyncio.gather(*(term.to_thread(barrier.wait, 20) for _ in range(barrier.parties)))
+
+
+@virtual_time
+async def test_lock_is_released_as_soon_as_its_last_thread_has_returned(faults: Faults) -> None:
+    term = await FencedLock(faults, "a", ttl=600).acquire()
+    first_may_return, second_may_return = threading.Event(), threading.Event()
+    first, second = (asyncio.create_task(term.to_thread(may.wait, 50)) for may in (first_may_return, second_may_return))
+    await asyncio.sleep(0)
+    releasing, elapsed = asyncio.create_task(term.release()), stopwatch()
+    first_may_return.set()
+    await first
+    await asyncio.sleep(0.01)
+    assert await is_held(faults)
+    second_may_return.set()
+    await asyncio.gather(second, releasing)
+    assert elapsed() < 100
+
+
+@virtual_time
+async def test_thread_cannot_be_started_after_the_release(lock: FencedLock) -> None:
+    async with lock as term:
+        pass
+    with pytest.raises(NotHeld):
+        await term.to_thread(int)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda term: term.start_soon(forever), id="start_soon"),
+        pytest.param(lambda term: asyncio.run(term.to_thread(int)), id="to_thread"),
+        pytest.param(lambda term: asyncio.run(term.renew()), id="renew"),
+        pytest.param(lambda term: asyncio.run(term.release()), id="release"),
+    ],
+)
+@virtual_time
+async def test_term_cannot_be_used_outside_its_event_loop(faults: Faults, call: Callable[[Term], object]) -> None:
+    term = await FencedLock(faults, "a", ttl=600).acquire()
+    with pytest.raises(UsageError, match="event loop"):
+        await asyncio.to_thread(call, term)
