@@ -111,6 +111,7 @@ class Instance:
             self.last_loss = self.process.world.now
         self.checker.safety.on_event(self.process, event)
         self.checker.runs.on_event(event)
+        self.checker.controls.on_event(event)
 
 
 def make_store(servers: Sequence[str], ttl: float) -> RedisStore | QuorumStore:

@@ -9,17 +9,28 @@ import string
 import traceback
 
 from aioelect import AioelectError
+from simulation.checker import LONGEST_GAP
 from simulation.cluster import Cluster
 from simulation.determinism import make_deterministic
 from simulation.health import RECOVERY
 from simulation.network import Process
+from simulation.operations import Operator
 from simulation.scenarios import SCENARIOS, Scenario
-from simulation.workloads import CATCH_UP_JOB, JOB_INTERVAL, WORKLOADS, WorkError
+from simulation.workloads import (
+    CATCH_UP_JOB,
+    CONTROLLED_INTERVAL,
+    CONTROLLED_JOB,
+    JOB_INTERVAL,
+    REMOVABLE_JOB,
+    RESCHEDULED_JOB,
+    WORKLOADS,
+    WorkError,
+)
 from simulation.world import Loop, World
 
 _LOCK_KEY = re.compile(r"aioelect:\{.*\}(#\d+)?")
 _MOST_REQUESTS = 2000  # more than a burst of locks on every host needs
-_MOST_PERMANENT_KEYS = 8  # a record for each job and group, however often instances have restarted
+_MOST_PERMANENT_KEYS = 10  # a record for each job and group, however often instances have restarted
 
 
 def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
@@ -57,12 +68,17 @@ async def _direct(cluster: Cluster, scenario: Scenario) -> None:
         cluster.start(host)
     async with asyncio.TaskGroup() as group:
         monitor = group.create_task(_monitor(cluster))
+        operator = Operator(cluster) if "managed jobs" in scenario.workloads else None
         await scenario.disturb(cluster)
+        if operator:
+            await operator.stop()
         await asyncio.sleep(RECOVERY + 4.5 * cluster.ttl)  # long enough for any work that is stuck to be noticed
         monitor.cancel()
     if scenario.availability and checker.liveness.availability < scenario.availability:
         world.fail(f"the work was running only {checker.liveness.availability:.0%} of the time")
     checker.runs.check_caught_up(CATCH_UP_JOB, JOB_INTERVAL * cluster.ttl)
+    if operator:
+        _check_managed_jobs(cluster)
 
     await asyncio.gather(*(cluster.shut_down(host, drain=True) for host in cluster.instances))
     await asyncio.sleep(2.5)  # a reservation for a waiter that has just left lasts up to 2 s
@@ -76,7 +92,19 @@ async def _monitor(cluster: Cluster) -> None:
         await asyncio.sleep(cluster.ttl / 10)
         if (requests := max(server.requests - count for server, count in before.items())) > _MOST_REQUESTS:
             cluster.world.fail(f"an instance is busy-waiting: a server got {requests} requests in a tenth of a ttl")
-        cluster.checker.liveness.sample(cluster.checker.safety.holdings, list(cluster.instances))
+        checker = cluster.checker
+        for name in *checker.controls.paused, *checker.schedules.unavailable():
+            checker.liveness.note_work(name)  # these jobs are not expected to run at the moment
+        checker.liveness.sample(checker.safety.holdings, list(cluster.instances))
+
+
+def _check_managed_jobs(cluster: Cluster) -> None:
+    checker, ttl = cluster.checker, cluster.ttl
+    checker.controls.check_cancelled_runs()
+    checker.runs.check_caught_up(CONTROLLED_JOB, CONTROLLED_INTERVAL * ttl)
+    checker.runs.check_caught_up(REMOVABLE_JOB, JOB_INTERVAL * ttl)
+    required = checker.schedules.required_runs(RESCHEDULED_JOB, until=cluster.world.now - LONGEST_GAP * ttl)
+    checker.runs.check_ran(RESCHEDULED_JOB, required)
 
 
 def _check_processes_are_clean(cluster: Cluster) -> None:
