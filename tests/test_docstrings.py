@@ -1,7 +1,4 @@
-"""Runs the examples in docstrings.
-
-An example may use top-level `await`, `asyncio`, a client named `redis`, and every name that `aioelect` exports.
-"""
+"""Runs the docstring examples. They may use `await`, `asyncio`, a client called `redis`, and all of `aioelect`."""
 
 import ast
 import asyncio

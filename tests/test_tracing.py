@@ -18,7 +18,7 @@ def recorder() -> tuple[TracerProvider, InMemorySpanExporter]:
 
 
 @virtual_time
-async def test_spans_belong_to_the_request() -> None:
+async def test_lock_spans_are_children_of_the_current_span() -> None:
     provider, exporter = recorder()
     tracing = Tracing(provider)
     with provider.get_tracer("app").start_as_current_span("request"):
@@ -31,7 +31,7 @@ async def test_spans_belong_to_the_request() -> None:
 
 
 @virtual_time
-async def test_a_loss_is_an_error() -> None:
+async def test_lost_lock_sets_an_error_status_on_its_span() -> None:
     provider, exporter = recorder()
     faults = Faults(MemoryStore())
     term = await FencedLock(faults, "a", listeners=[Tracing(provider)]).acquire()
@@ -41,7 +41,7 @@ async def test_a_loss_is_an_error() -> None:
 
 
 @virtual_time
-async def test_a_failed_job() -> None:
+async def test_span_of_a_failed_job_records_the_exception() -> None:
     provider, exporter = recorder()
     scheduler = Scheduler(MemoryStore(), "shop", listeners=[Tracing(provider)])
 

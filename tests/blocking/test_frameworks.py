@@ -1,4 +1,4 @@
-"""Celery with Django, and gunicorn."""
+"""The blocking classes under Celery, Django and gunicorn."""
 
 import os
 import signal
@@ -112,10 +112,10 @@ emit(event="done", results=results[:40])
 
 
 @pytest.mark.parametrize("pool", ["gevent", "prefork", "threads"])
-def test_celery_with_django(server: Server, tmp_path: Path, pool: str) -> None:
+def test_celery_tasks_that_use_django_exclude_each_other(server: Server, tmp_path: Path, pool: str) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     command = f"-m celery -A tasks worker -P {pool} -c 3 --without-mingle --without-gossip"
-    env = {**os.environ, "URL": f"redis://localhost:{server.port}"}  # a name, since resolving it takes a thread
+    env = {**os.environ, "URL": f"redis://localhost:{server.port}"}  # a host name, to test DNS lookups in the executor
     with spawn([sys.executable, *command.split()], cwd=tmp_path, env=env) as worker:
         try:
             eventually_sync(lambda: server.call("GET", "done") == b"20", 90)

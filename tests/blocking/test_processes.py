@@ -1,4 +1,4 @@
-"""Forks, signals and the end of the process."""
+"""The blocking classes with forks, gevent, signals and interpreter shutdown."""
 
 import textwrap
 
@@ -29,7 +29,7 @@ def is_held(server: Server, name: str) -> bool:
 
 
 @pytest.mark.parametrize("before", ["", GEVENT], ids=["threads", "gevent"])
-async def test_forked_child_holds_nothing(server: Server, before: str) -> None:
+async def test_forked_child_holds_none_of_the_parents_locks(server: Server, before: str) -> None:
     script = """
         lock = FencedLock(url, "stock", ttl=60, wait=0)
         with lock as term:
@@ -40,7 +40,7 @@ async def test_forked_child_holds_nothing(server: Server, before: str) -> None:
                 try:
                     lock.acquire()
                 except NotAcquired:
-                    sys.exit(7)  # through the parent's block
+                    sys.exit(7)  # this exits the `with` block that the parent entered
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     """
     await run(server, script, before)
@@ -58,7 +58,7 @@ async def test_release_in_a_forked_child_returns_false(server: Server) -> None:
     await run(server, script)
 
 
-async def test_greenlets_never_see_the_loop(server: Server) -> None:
+async def test_other_greenlets_never_see_a_running_event_loop(server: Server) -> None:
     script = """
         import asyncio, contextlib, gevent, greenlet
 
@@ -77,7 +77,7 @@ async def test_greenlets_never_see_the_loop(server: Server) -> None:
     await run(server, script, GEVENT)
 
 
-async def test_gevent_survives_another_loop(server: Server) -> None:
+async def test_lock_under_gevent_waits_for_another_event_loop_to_finish(server: Server) -> None:
     script = """
         import asyncio, gevent
 
@@ -85,7 +85,7 @@ async def test_gevent_survives_another_loop(server: Server) -> None:
             with FencedLock(url, "stock"):
                 pass
 
-        for _ in range(2):  # before our loop has started, and after
+        for _ in range(2):  # once before the background loop has started, and once after
             worker = gevent.spawn(work)
             asyncio.run(asyncio.sleep(0.2))
             worker.get(timeout=20)
@@ -116,7 +116,7 @@ async def test_eventlet_is_not_supported(server: Server) -> None:
     await run(server, script)
 
 
-async def test_forks_after_start_warn_once(server: Server) -> None:
+async def test_forking_after_start_logs_one_warning(server: Server) -> None:
     script = """
         import io, logging
         logging.basicConfig(stream=(log := io.StringIO()))
@@ -130,7 +130,7 @@ async def test_forks_after_start_warn_once(server: Server) -> None:
     await run(server, script)
 
 
-async def test_exit_releases_no_lock_in_use(server: Server) -> None:
+async def test_process_exit_does_not_release_a_lock_that_is_in_use(server: Server) -> None:
     script = """
         def work():
             with FencedLock(url, "stock", ttl=600):
@@ -151,7 +151,7 @@ async def test_exit_releases_no_lock_in_use(server: Server) -> None:
     assert is_held(server, "stock")
 
 
-async def test_exit_handler_can_release(server: Server) -> None:
+async def test_atexit_handler_can_release_a_lock(server: Server) -> None:
     before = "import atexit, time; atexit.register(lambda: time.sleep(0.2) or lock.release())"
     script = """
         lock = FencedLock(url.replace("127.0.0.1", "localhost"), "stock", ttl=600)
@@ -161,7 +161,7 @@ async def test_exit_handler_can_release(server: Server) -> None:
     assert not is_held(server, "stock")
 
 
-async def test_exit_finishes_the_current_run_and_fails_no_other(server: Server) -> None:
+async def test_process_exit_finishes_the_current_run_and_fails_no_other_run(server: Server) -> None:
     script = """
         scheduler, began = Scheduler(url, "shop"), threading.Event()
         scheduler.add(lambda: None, 0.1, name="frequent")
@@ -181,7 +181,7 @@ async def test_exit_finishes_the_current_run_and_fails_no_other(server: Server) 
     assert jobs["slow"].last_success
 
 
-async def test_forked_child_can_start_the_parents_scheduler_anew(server: Server) -> None:
+async def test_forked_child_can_start_an_inherited_scheduler(server: Server) -> None:
     script = """
         import logging; logging.disable()
         ran = threading.Event()
@@ -198,7 +198,7 @@ async def test_forked_child_can_start_the_parents_scheduler_anew(server: Server)
     await run(server, script)
 
 
-async def test_exit_stops_an_elector(server: Server) -> None:
+async def test_process_exit_stops_a_running_elector(server: Server) -> None:
     script = """
         elector = Elector(url, "jobs", ttl=600)
         elector.start()
@@ -238,7 +238,7 @@ async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
     await run(server, script)
 
 
-async def test_without_unix_clocks_and_fork(server: Server) -> None:
+async def test_locks_and_electors_work_without_unix_clocks_and_fork(server: Server) -> None:
     as_on_windows = """
         import time
         for name in dir(time):

@@ -33,7 +33,7 @@ POOL_USAGE = """
 """
 
 
-def test_import_needs_no_driver() -> None:
+def test_guards_can_be_imported_without_any_driver() -> None:
     missing = dict.fromkeys(["asyncpg", "psycopg", "sqlalchemy", "fastapi", "starlette", "aiohttp"])
     script = f"import sys; sys.modules.update({missing}); import aioelect.fencing.http, aioelect.blocking"
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -1,7 +1,7 @@
-"""What no lock can prevent, on real processes and PostgreSQL.
+"""A late write by a paused holder, which a lock alone cannot prevent. The test uses real processes and PostgreSQL.
 
-A holds token 33, and is paused after its last check until its lock has expired. B gets token 34 and writes 95. Then A
-wakes up and writes 120.
+Process A holds token 33, and is paused after its last check until its lock has expired. Process B then acquires token
+34 and writes 95. Finally, A resumes and tries to write 120.
 """
 
 import pytest

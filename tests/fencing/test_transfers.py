@@ -46,7 +46,7 @@ class Instance:
                 await connection.execute(update, self.target, balances[self.target] + self.amount)
 
     async def freeze(self, *terms: Term) -> None:
-        """Lose the locks without noticing it, and go on only when a newer holder of one of them has written."""
+        """Lose the locks without noticing it, and continue only after a newer holder of one lock has written."""
         for term in terms:
             self.network.fail_next(request="renew")
             await self.network.lose(term)

@@ -1,1 +1,1 @@
-"""What the tests stand on: real servers, a proxy that makes trouble, child processes, waiting without sleeping."""
+"""Test infrastructure: real servers, a fault-injecting proxy, child processes, and helpers that poll a condition."""

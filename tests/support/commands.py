@@ -1,4 +1,4 @@
-"""Programs as a user starts them: the `aioelect` command, and the examples."""
+"""Runs the `aioelect` command and the examples as real processes, in the same way as a user."""
 
 import os
 import secrets
@@ -17,7 +17,7 @@ PATIENCE = 50.0
 
 
 class Command:
-    """A program whose output goes to files. `close()` kills it, and all that it has started."""
+    """A process whose output is written to files. `close()` kills the process and all its descendants."""
 
     def __init__(self, folder: Path, *argv: str | Path, **env: str) -> None:
         self._mark = secrets.token_hex(8)
@@ -35,19 +35,19 @@ class Command:
         return self._err.read_text()
 
     async def says(self, text: str, timeout: float = PATIENCE) -> None:
-        """Wait for a text on stdout or stderr."""
+        """Wait until the text appears on stdout or stderr."""
         with suppress(AssertionError):
             await eventually(lambda: text in self.out + self.err or self.process.poll() is not None, timeout)
         assert text in self.out + self.err, self.out + self.err
 
     async def exited(self, timeout: float = PATIENCE) -> int:
-        """Wait for its end, which must be free of tracebacks, and return the exit code."""
+        """Wait for the process to exit, check that it printed no traceback, and return its exit code."""
         await eventually(lambda: self.process.poll() is not None, timeout)
         assert "Traceback" not in self.err, self.err
         return self.process.wait()
 
     def family(self) -> dict[int, str]:
-        """Return the command lines of the program and its living descendants, by pid. Only Linux can tell."""
+        """Return the command lines of the process and its running descendants, by PID. This works only on Linux."""
         found = {}
         for pid in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" else ()):  # noqa: PTH208
             with suppress(OSError):
@@ -82,7 +82,7 @@ class Shell:
         return self.start(sys.executable, "-P", EXAMPLES / script, *args, **env)
 
     async def call(self, *args: str, code: int = 0) -> Command:
-        """Run `aioelect` to its end, and check the exit code."""
+        """Run `aioelect` to completion, and check the exit code."""
         command = self.aioelect(*args)
         assert await command.exited() == code, command.out + command.err
         return command

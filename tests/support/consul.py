@@ -12,12 +12,12 @@ from support.wait import eventually_sync
 
 
 class Consul(Ensemble):
-    """One or more servers. With `acl`, a client without a token may do nothing."""
+    """A cluster of one or more servers. With `acl`, all requests without a token are denied."""
 
     def __init__(self, members: int = 1, *, acl: bool = False) -> None:
         super().__init__(members)
         self._admin_token = secrets.token_hex(16) if acl else None
-        self._http = httpx.Client(verify=False, trust_env=False, timeout=10)  # noqa: S501 - it speaks only plain HTTP
+        self._http = httpx.Client(verify=False, trust_env=False, timeout=10)  # noqa: S501 - it uses only plain HTTP
 
     def __exit__(self, *exc_info: object) -> None:
         self._http.close()

@@ -1,4 +1,4 @@
-"""What the ZooKeeper and Consul clusters of the tests have in common."""
+"""The base class of the ZooKeeper and Consul test clusters."""
 
 import shutil
 import signal
@@ -18,7 +18,7 @@ from support.wait import eventually_sync
 
 
 class Member:
-    """One server process. Clients connect to `port` or `tls_port`; the other two are for the other members."""
+    """One server process. Clients connect to `port` or `tls_port`. The other ports are for cluster traffic."""
 
     def __init__(self, ensemble: "Ensemble", number: int) -> None:
         self.number = number
@@ -95,7 +95,7 @@ class Ensemble(ABC):
 
     @property
     def tls(self) -> ssl.SSLContext:
-        """A client's context that trusts the servers."""
+        """An SSL context for clients that trusts the servers' certificate."""
         return ssl.create_default_context(cafile=self.ca_file)
 
     @property
@@ -103,7 +103,7 @@ class Ensemble(ABC):
         return eventually_sync(lambda: next((m for m in self.members if self.role(m) == "leader"), None), timeout=60)
 
     def start(self) -> None:
-        """Start or resume all members, and return when they serve."""
+        """Start or resume all members, and wait until they serve requests."""
         for member in self.members:
             if member.is_running:
                 member.resume()
@@ -125,7 +125,7 @@ class Ensemble(ABC):
 
     @abstractmethod
     def role(self, member: Member) -> str | None:
-        """Return "leader" or "follower", or None if the member doesn't serve."""
+        """Return "leader" or "follower", or None if the member is not serving requests."""
 
     @abstractmethod
     def put(self, key: str, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Real members of etcd for the tests: on free ports, to be killed, stopped and cut off."""
+"""Real etcd clusters on free ports, whose members can be killed or paused."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _UNCHECKED.check_hostname, _UNCHECKED.verify_mode = False, ssl.CERT_NONE
 
 
 class Member:
-    """One member; methods block for some milliseconds."""
+    """One member of the cluster. Its methods are synchronous, and block briefly."""
 
     def __init__(self, cluster: Etcd, number: int) -> None:
         self.name = f"m{number}"
@@ -35,55 +35,55 @@ class Member:
 
     @property
     def url(self) -> str:
-        """Its address for clients."""
+        """The URL that clients connect to."""
         return f"{self._cluster.scheme}://127.0.0.1:{self.port}"
 
     @property
     def peer_url(self) -> str:
-        """Its address for the other members."""
+        """The URL that the other members connect to."""
         return f"http://127.0.0.1:{self.peer}"
 
     def start(self) -> None:
-        """Start it; again, with its data."""
+        """Start the member. A restarted member keeps its data."""
         with (self._cluster.folder / f"{self.name}.log").open("ab") as log:
             self._process = spawn(
                 [find_program("etcd"), *self._cluster.options(self)], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the member (SIGKILL)."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._process = None
 
     def pause(self) -> None:
-        """Let it hang: it takes requests and answers nothing."""
+        """Pause the member (SIGSTOP), so that it accepts connections but never responds."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Resume the paused member (SIGCONT)."""
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
 
     def ask(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """Ask it something by its JSON gateway."""
-        request = urllib.request.Request(f"{self.url}/v3/{path}", json.dumps(body).encode())  # noqa: S310 - our own
-        with urllib.request.urlopen(request, timeout=5, context=_UNCHECKED) as answer:  # noqa: S310
-            said: dict[str, Any] = json.load(answer)
-        return said
+        """Send a request to the member's JSON gateway, and return the response."""
+        request = urllib.request.Request(f"{self.url}/v3/{path}", json.dumps(body).encode())  # noqa: S310 - a local URL
+        with urllib.request.urlopen(request, timeout=5, context=_UNCHECKED) as response:  # noqa: S310
+            result: dict[str, Any] = json.load(response)
+        return result
 
     def leads(self) -> bool:
-        """Whether it is the cluster's leader, by its own word."""
+        """Return whether the member reports that it is the cluster's leader."""
         try:
-            said = self.ask("maintenance/status", {})
+            result = self.ask("maintenance/status", {})
         except OSError:
             return False
-        return bool(said.get("leader", "") == said["header"]["member_id"])
+        return bool(result.get("leader", "") == result["header"]["member_id"])
 
     def serves(self) -> bool:
-        """Whether it answers with the word of a majority."""
+        """Return whether the member can serve a linearizable read, which requires a quorum."""
         try:
             self.ask("kv/range", {"key": "eA=="})
         except OSError:
@@ -92,7 +92,7 @@ class Member:
 
 
 class Etcd:
-    """So many members, up and agreed; a context manager."""
+    """A cluster with the given number of members. Use it as a context manager, which waits until it is ready."""
 
     def __init__(self, members: int = 1, *, scheme: str = "http", **settings: object) -> None:
         self.scheme = scheme
@@ -102,7 +102,7 @@ class Etcd:
             "log-level": "error",
             **{name.replace("_", "-"): value for name, value in settings.items()},
         }
-        self.user: str | None = None  # with its password, for `control`
+        self.user: str | None = None  # "user:password", for `control`
         self.folder = Path(tempfile.mkdtemp(prefix="aioelect-etcd-"))
         self.members = [Member(self, number) for number in range(members)]
 
@@ -115,14 +115,14 @@ class Etcd:
         return self
 
     def start(self) -> None:
-        """Start all members, and return when they serve."""
+        """Start all members, and wait until they serve requests."""
         for member in self.members:
             member.start()
         for member in self.members:
             eventually_sync(member.serves, timeout=20)
 
     def restart(self, *, keep_data: bool) -> None:
-        """Kill all members and start them again, with what they knew or without."""
+        """Kill all members and start them again, with or without their data."""
         for member in self.members:
             member.kill()
             if not keep_data:
@@ -136,16 +136,16 @@ class Etcd:
 
     @property
     def urls(self) -> list[str]:
-        """Where the members are."""
+        """The client URLs of all members."""
         return [member.url for member in self.members]
 
     @property
     def leader(self) -> Member:
-        """Who leads now."""
+        """The current leader."""
         return eventually_sync(lambda: next((member for member in self.members if member.leads()), None), timeout=20)
 
     def options(self, member: Member) -> list[str]:
-        """What a member is started with."""
+        """Return the command-line options for a member."""
         cluster = ",".join(f"{other.name}={other.peer_url}" for other in self.members)
         settings = {
             "name": member.name,
@@ -161,15 +161,15 @@ class Etcd:
         return [f"--{name}={value}" for name, value in settings.items()]
 
     def keys(self, start: str = "") -> list[str]:
-        """What lies in the cluster."""
+        """Return all keys that begin with `start`."""
         return self.control("get", "--prefix", "--keys-only", start).split()
 
     def leases(self) -> list[str]:
-        """Which leases there are."""
+        """Return the IDs of all leases."""
         return [lease["ID"] for lease in self.members[0].ask("lease/leases", {}).get("leases", ())]
 
     def restore(self, backup: Path) -> None:
-        """Give the only member, which must not run, the data of a backup."""
+        """Restore a backup into a single-member cluster. The member must be stopped."""
         (member,) = self.members
         shutil.rmtree(self.folder / member.name)
         settings = self.options(member)
@@ -185,10 +185,10 @@ class Etcd:
             try:
                 first.ask("lease/revoke", {"ID": lease})
             except urllib.error.HTTPError:
-                pass  # it has ended by itself
+                pass  # the lease has already expired
 
     def control(self, *words: str) -> str:
-        """What `etcdctl` answers."""
+        """Run `etcdctl`, and return its output."""
         user = ["--user", self.user] if self.user else []
         done = subprocess.run(
             [find_program("etcdctl"), "--endpoints", ",".join(self.urls), *user, *words],

@@ -1,4 +1,4 @@
-"""Servers whose wall clock is wrong, through libfaketime."""
+"""Gives servers an incorrect wall clock, using libfaketime."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.programs import find_program
 
 
 class WrongClock:
-    """A wall clock that is ahead of the real one by some seconds, for the servers that get its `environment`."""
+    """A wall clock that is `ahead` seconds fast. It applies to servers that are started with its `environment`."""
 
     def __init__(self) -> None:
         library = find_program("libfaketime.so.1")
@@ -30,16 +30,16 @@ class WrongClock:
         }
 
     def step(self, seconds: float) -> None:
-        """Set it forward. A server that caches the time may notice some milliseconds later."""
+        """Move the clock forward. A server that caches the time may see the change a few milliseconds later."""
         self.ahead += seconds
-        # By a rename: a reader never meets half of it.
+        # Replace the file atomically, so that a reader never sees a partial write.
         fresh = self._file.with_suffix(".new")
         fresh.write_text(f"{self.ahead:+.3f}s\n")
         fresh.replace(self._file)
 
     @asynccontextmanager
     async def running(self, speed: float) -> AsyncIterator[None]:
-        """Let it run that many times as fast as it should."""
+        """Run the clock at `speed` times the real rate for the duration of the block."""
 
         async def run() -> None:
             last = time.monotonic()
@@ -57,9 +57,9 @@ class WrongClock:
             await asyncio.wait({task})
 
     def close(self) -> None:
-        """Remove its files."""
+        """Remove the temporary files."""
         shutil.rmtree(self._folder, ignore_errors=True)
-        for left in Path("/dev/shm").glob("*faketime_*"):  # noqa: S108 - only what is there is removed
-            # A server that was killed did not tidy up.
+        for left in Path("/dev/shm").glob("*faketime_*"):  # noqa: S108 - nothing is created here
+            # A server that was killed leaves its shared memory files behind.
             if not Path("/proc", left.name.rpartition("_")[2]).exists():
                 left.unlink(missing_ok=True)

@@ -50,7 +50,7 @@ class ApiServer:
         self._stack.close()
 
     def start(self) -> None:
-        """Start it, and block for the seconds that it takes to get ready."""
+        """Start the server, and block until it is ready, which takes several seconds."""
         argv = [
             str(find_program("kube-apiserver")),
             f"--etcd-servers={self.etcd.urls[0]}",
@@ -119,14 +119,14 @@ class Kubernetes:
         eventually_sync(lambda: server.get(f"{self._leases}/none", self.token).status_code == 404, timeout=30)
 
     def client(self, via: Proxy | None = None, **options: Any) -> lightkube.AsyncClient:
-        """Make a client of the service account, optionally through a `proxy()`."""
+        """Create a client that authenticates as the service account, optionally through a `proxy()`."""
         config = lightkube.KubeConfig.from_file(self.kubeconfig)
         if via:
             config.clusters["test"].server = f"http://127.0.0.1:{via.port}"
         return lightkube.AsyncClient(config, trust_env=False, **options)
 
     def proxy(self) -> Proxy:
-        """Make a fault proxy whose rules see plain HTTP."""
+        """Create a fault proxy whose rules see plain HTTP."""
         return _PlainProxy(self.server)
 
     def kubectl(self, *args: str, stdin: str = "", check: bool = True) -> str:
@@ -138,7 +138,7 @@ class Kubernetes:
         return done.stdout
 
     def allow(self, verb: str, *, allowed: bool = True) -> None:
-        """Add a verb to the Role, such as "list", or take one away."""
+        """Add a verb such as "list" to the Role, or remove the verb if `allowed` is False."""
         role = json.loads(self.kubectl("get", "role", "aioelect", "--output=json"))
         verbs = set(role["rules"][0]["verbs"])
         role["rules"][0]["verbs"] = list(verbs | {verb} if allowed else verbs - {verb})
@@ -147,7 +147,7 @@ class Kubernetes:
         eventually_sync(lambda: self.kubectl(*can_i, check=False).startswith("yes") == allowed, timeout=30)
 
     def spec(self, name: str) -> dict[str, Any]:
-        """Return the spec of a Lease. It is empty if there is none."""
+        """Return the spec of a Lease, or an empty dictionary if the Lease does not exist."""
         return dict(self.server.get(f"{self._leases}/{name}").json().get("spec", {}))
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""Apache Kvrocks, which speaks the Redis protocol. It is configured to let scripts touch only the keys they declare."""
+"""Apache Kvrocks, a Redis-compatible server. It is configured so that scripts may access only declared keys."""
 
 from support.servers import Server
 

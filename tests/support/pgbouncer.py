@@ -25,13 +25,13 @@ default_pool_size = {sessions}
 
 
 def via(url: str, port: int) -> str:
-    """Return the URL of the same database behind another port."""
+    """Return the same database URL with a different port."""
     return url.replace(f":{urlsplit(url).port}/", f":{port}/")
 
 
 @contextmanager
 def pgbouncer(url: str, sessions: int) -> Iterator[str]:
-    """Give the URL of a pooler whose clients share so many sessions of the database at `url`."""
+    """Run PgBouncer with a pool of `sessions` connections to the database at `url`, and yield its URL."""
     with tempfile.TemporaryDirectory() as folder:
         port, config = free_port(), Path(folder, "pgbouncer.ini")
         config.write_text(_CONFIG.format(upstream=urlsplit(url).port, port=port, sessions=sessions))

@@ -21,7 +21,7 @@ from support.servers import ServerFailed, free_port
 
 
 class Postgres:
-    """One server process, on a free TCP port of 127.0.0.1; methods block for some milliseconds."""
+    """One server process on a free port of 127.0.0.1. Its methods are synchronous, and block briefly."""
 
     def __init__(
         self, *, version: str | None = None, environment: Mapping[str, str] | None = None, **settings: object
@@ -35,7 +35,7 @@ class Postgres:
 
     def __enter__(self) -> Self:
         try:
-            self._make()
+            self._initdb()
             self.start()
         except BaseException:
             self.close()
@@ -47,17 +47,17 @@ class Postgres:
 
     @property
     def url(self) -> str:
-        """Its address, for the superuser."""
+        """The URL for connecting as the superuser."""
         return f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
 
     @property
     def log(self) -> str:
-        """What the server wrote."""
+        """The contents of the server's log."""
         path = self.folder / "log"
         return path.read_text(errors="replace") if path.exists() else ""
 
     def start(self, timeout: float = 20.0) -> None:
-        """Start it and return when it answers."""
+        """Start the server, and wait until it responds."""
         give_up = time.monotonic() + timeout
         settings = {
             "listen_addresses": "127.0.0.1",
@@ -65,26 +65,26 @@ class Postgres:
             "unix_socket_directories": "",
             "fsync": "off",
             "max_connections": 200,
-            "dynamic_shared_memory_type": "mmap",  # in its folder: gone with it, however it ends
+            "dynamic_shared_memory_type": "mmap",  # stored in the data folder, so a crash leaves nothing behind
             **self._settings,
         }
         options = [f"--{key}={value}" for key, value in settings.items()]
         self._process = self._run("postgres", "-D", self.folder / "data", *options)
-        while not self._answers():
+        while not self._responds():
             if self._process.poll() is not None or time.monotonic() > give_up:
                 raise ServerFailed(f"PostgreSQL did not start:\n{self.log[-2000:]}")
             time.sleep(0.01)
 
     def stop(self) -> None:
-        """End it in good order: sessions are closed, data is kept."""
+        """Shut the server down cleanly. Sessions are closed, and the data is kept."""
         self._end(signal.SIGINT)
 
     def crash(self) -> None:
-        """End it at once, without telling the sessions; the next start recovers from the log."""
+        """Stop the server immediately, as in a crash. The next start recovers from the write-ahead log."""
         self._end(signal.SIGQUIT)
 
     def close(self) -> None:
-        """End it and remove its folder."""
+        """Stop the server, and remove its folder."""
         self._end(signal.SIGQUIT)
         shutil.rmtree(self.folder, ignore_errors=True)
 
@@ -99,7 +99,7 @@ class Postgres:
             self._process.wait()
         self._process = None
 
-    def _make(self) -> None:
+    def _initdb(self) -> None:
         made = self._run(
             "initdb", "-D", self.folder / "data", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync"
         )
@@ -120,7 +120,7 @@ class Postgres:
                 env=environment,
             )
 
-    def _answers(self) -> bool:
+    def _responds(self) -> bool:
         with suppress(psycopg.OperationalError):
             execute(self.url, "SELECT 1")
             return True
@@ -129,7 +129,7 @@ class Postgres:
 
 @contextmanager
 def database(url: str) -> Iterator[str]:
-    """Make a database of one's own on the server at `url`, and drop it with whoever is still connected."""
+    """Create a database on the server at `url`, and yield its URL. Drop it on exit, even if it has open sessions."""
     name = f"aioelect_{secrets.token_hex(6)}"
     execute(url, f'CREATE DATABASE "{name}"')
     try:
@@ -139,14 +139,14 @@ def database(url: str) -> Iterator[str]:
 
 
 def execute(url: str, statement: str, *parameters: object) -> list[tuple[Any, ...]]:
-    """Carry out one statement on a connection of its own and return its rows; without an event loop."""
+    """Execute one statement synchronously on a new connection, and return its rows."""
     with psycopg.connect(url, autocommit=True, connect_timeout=5) as connection:
         cursor = connection.execute(statement.encode(), parameters or None)
         return cursor.fetchall() if cursor.description else []
 
 
 def sessions(url: str) -> list[int]:
-    """Process ids of the server's sessions in a database, oldest first, without the one that asks."""
+    """Return the PIDs of the sessions in a database, oldest first. The session that runs this query is excluded."""
     rows = execute(
         url,
         "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -157,7 +157,7 @@ def sessions(url: str) -> list[int]:
 
 @contextmanager
 def hanging(*pids: int) -> Iterator[None]:
-    """Let sessions take requests and answer nothing."""
+    """Pause the given sessions for the duration of a block, so that they accept requests but never respond."""
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)

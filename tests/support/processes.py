@@ -1,4 +1,4 @@
-"""Real child processes: they speak JSON lines, can be stopped, continued and killed, and never outlive the tests.
+"""Child processes that communicate in JSON lines, can be paused or killed, and never outlive the tests.
 
 A child that runs `aioelect` code is a script given as text::
 
@@ -10,11 +10,11 @@ A child that runs `aioelect` code is a script given as text::
         await child.expect(event="up")
         child.send(do="this")
 
-`emit(**fields)` writes one line to the test, `commands()` iterates over what the test sends. The parent notes the
-arrival time of every line in a thread of its own, so a blocked event loop doesn't falsify the times.
+`emit(**fields)` sends one line to the test, and `commands()` iterates over the lines that the test sends. The parent
+records the arrival time of each line in a separate thread, so a blocked event loop does not distort the times.
 
-On Linux a child is tied to the *thread* that started it (PR_SET_PDEATHSIG): start children and servers from the main
-thread, not from a pool's worker.
+On Linux, a child is killed when the *thread* that started it exits (PR_SET_PDEATHSIG). Always start children and
+servers from the main thread, not from a thread pool.
 """
 
 import contextlib
@@ -35,10 +35,10 @@ from typing import Any, Self
 
 from support.wait import eventually, eventually_sync
 
-# Only Linux has it. Not a preexec_fn: Python 3.12+ warns about those as soon as there is a second thread.
+# setpriv exists only on Linux. A preexec_fn is not used because Python 3.12+ warns about it in threaded programs.
 _TIE = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
 
-# It keeps root's access to files, because the programs are installed in root's home.
+# The process keeps root's file access, because the programs are installed in root's home directory.
 _AS_NOBODY = (
     *("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--securebits=+no_setuid_fixup"),
     *("--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--"),
@@ -56,9 +56,9 @@ def commands():
 
 
 def spawn(argv: Sequence[str | Path], *, refuses_root: bool = False, **options: Any) -> "subprocess.Popen[bytes]":
-    """Start a process that Linux kills when this one dies, however it dies; the pid is the program's own.
+    """Start a process that Linux kills when this process exits for any reason. The PID is that of the program.
 
-    Root runs a program that `refuses_root` as nobody.
+    If the tests run as root and `refuses_root` is true, the program runs as the user "nobody".
     """
     user = _AS_NOBODY if refuses_root and os.geteuid() == 0 else ()
     return subprocess.Popen([*user, *_TIE, *argv], start_new_session=True, **options)
@@ -66,7 +66,7 @@ def spawn(argv: Sequence[str | Path], *, refuses_root: bool = False, **options: 
 
 @contextlib.contextmanager
 def running(argv: Sequence[str | Path], *, port: int, **options: Any) -> Iterator["subprocess.Popen[bytes]"]:
-    """Run any server for the length of a block, which begins once it listens on `port`. Options go to `spawn`."""
+    """Run a server for the duration of a block, which starts once `port` is open. Options are passed to `spawn`."""
     with spawn(argv, stdin=subprocess.DEVNULL, **options) as process:
 
         def listens() -> bool:
@@ -79,11 +79,11 @@ def running(argv: Sequence[str | Path], *, port: int, **options: Any) -> Iterato
             yield process
         finally:
             if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)  # with its workers
+                os.killpg(process.pid, signal.SIGKILL)  # also kills its worker processes
 
 
 def in_environment(variables: Mapping[str, str] | None) -> list[str]:
-    """Begin an argv with this: the variables are set for the program, not for what launches it."""
+    """Return an argv prefix that sets environment variables for the program, but not for its launcher."""
     return ["/usr/bin/env", *(f"{key}={value}" for key, value in variables.items())] if variables else []
 
 
@@ -98,13 +98,13 @@ class Line:
         return self.fields[key]
 
     def matches(self, wanted: Mapping[str, object]) -> bool:
-        """Say whether every wanted field is there with that value."""
+        """Return whether the line has all the given fields and values."""
         return all(self.fields.get(key) == value for key, value in wanted.items())
 
 
 @dataclass
 class Child:
-    """A Python script in a process of its own; use it as a context manager."""
+    """A Python script that runs in a separate process. Use it as a context manager."""
 
     script: str = field(repr=False)
     args: Sequence[str] = ()
@@ -137,12 +137,12 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """None while it runs, else its exit code (minus the signal that ended it)."""
+        """The exit code, or None while the child is running. It is negative if a signal ended the child."""
         return self._process.poll()
 
     @property
     def stderr(self) -> str:
-        """What it has written to stderr so far."""
+        """Everything that the child has written to stderr so far."""
         return b"".join(self._errors).decode(errors="replace")
 
     def find(self, after: int = 0, **wanted: object) -> Line | None:
@@ -150,14 +150,14 @@ class Child:
         return next((line for line in self.lines[after:] if line.matches(wanted)), None)
 
     async def expect(self, timeout: float = 10.0, after: int = 0, **wanted: object) -> Line:
-        """Wait for a line with the wanted fields; the failure shows what the child said instead."""
+        """Wait for a line with the given fields. On failure, the error shows the child's actual output."""
         try:
             return await eventually(lambda: self._found_or_dead(after, wanted), timeout)
         except AssertionError:
             raise AssertionError(self._report(wanted)) from None
 
     def expect_sync(self, timeout: float = 10.0, after: int = 0, **wanted: object) -> Line:
-        """Do the same without an event loop."""
+        """The synchronous version of `expect()`."""
         try:
             return eventually_sync(lambda: self._found_or_dead(after, wanted), timeout)
         except AssertionError:
@@ -174,28 +174,28 @@ class Child:
         self._process.send_signal(number)
 
     def pause(self) -> None:
-        """Stop it as a machine's pause would (SIGSTOP)."""
+        """Pause the child (SIGSTOP)."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on (SIGCONT)."""
+        """Resume the paused child (SIGCONT)."""
         self.signal(signal.SIGCONT)
 
     def terminate(self) -> None:
-        """Ask it to end (SIGTERM)."""
+        """Ask the child to shut down (SIGTERM)."""
         self.signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """End it at once (SIGKILL)."""
+        """Kill the child (SIGKILL)."""
         self.signal(signal.SIGKILL)
 
     async def exited(self, timeout: float = 10.0) -> int:
-        """Wait for its end and return the exit code."""
+        """Wait for the child to exit, and return its exit code."""
         await eventually(lambda: self.returncode is not None, timeout)
         return self._process.wait()
 
     def close(self) -> None:
-        """Kill it if it still runs, and free what it held."""
+        """Kill the child if it is still running, and close its pipes."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         self._process.wait()
@@ -214,7 +214,7 @@ class Child:
                 fields = json.loads(raw)
             except ValueError:
                 fields = None
-            # Stray prints are kept as well: they tell most when a child misbehaves.
+            # Lines that are not JSON are kept too, because they help to diagnose a failing child.
             self.lines.append(Line(now, fields if isinstance(fields, dict) else {"text": raw.decode(errors="replace")}))
 
     def _read_errors(self) -> None:
@@ -230,5 +230,5 @@ class Child:
         return line
 
     def _report(self, wanted: Mapping[str, object]) -> str:
-        said = "\n".join(f"  {dict(line.fields)}" for line in self.lines[-20:])
-        return f"child said nothing like {dict(wanted)} (exit code {self.returncode}); it said:\n{said}\n{self.stderr}"
+        output = "\n".join(f"  {dict(line.fields)}" for line in self.lines[-20:])
+        return f"no line matches {dict(wanted)} (exit code {self.returncode}). Output:\n{output}\n{self.stderr}"

@@ -35,14 +35,14 @@ REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "aioelect" / "servers"
 
-# A Debian package is unpacked, not installed, so its programs have to be told where their libraries are.
+# A Debian package is unpacked, not installed, so its programs need LD_LIBRARY_PATH to find their libraries.
 _LAUNCHER = """#!/bin/sh
 LD_LIBRARY_PATH="{libraries}" exec "{program}" "$@"
 """
 
 
 def find_program(name: str, package: str | None = None) -> Path:
-    """Find a program that `make servers` installed, or else one in PATH. With `package`, look only in that one."""
+    """Find a program that `make servers` installed, or else one in PATH. With `package`, search only that package."""
     for folder in [package] if package else PACKAGES:
         if _is_installed(folder) and (path := CACHE / folder / "bin" / name).exists():
             return path
@@ -52,7 +52,7 @@ def find_program(name: str, package: str | None = None) -> Path:
 
 
 def find_jars(package: str, names: list[str]) -> list[Path]:
-    """Find the Java libraries of a Debian package. Dependencies that the system has were not downloaded."""
+    """Find the Java libraries of a Debian package. Libraries that were already installed are in /usr/share."""
     if not _is_installed(package):
         raise LookupError(f"{package} is not installed: run `make servers`")
     unpacked = [CACHE / package / "usr/share/java" / f"{name}.jar" for name in names]
@@ -80,7 +80,7 @@ def _install_from_debian(package: str) -> None:
     (folder / "bin").mkdir(parents=True)
     with tempfile.TemporaryDirectory() as downloads:
         plan = _apt("install", "--simulate", "--no-install-recommends", package, cwd=downloads)
-        # Newer releases have promtool in a package of its own.
+        # Newer releases have promtool in a separate package.
         needed = re.findall(r"^Inst (lib(?!js-)\S+|promtool) ", plan, re.MULTILINE)
         _apt("download", *{package, *needed}, cwd=downloads)
         for archive in Path(downloads).glob("*.deb"):

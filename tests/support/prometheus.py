@@ -1,4 +1,4 @@
-"""A real Prometheus for the tests of metrics, alerts and dashboard; and promtool."""
+"""A real Prometheus server and promtool, for the tests of the metrics, alerts and dashboard."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ RULES = ROOT / "deploy" / "prometheus" / "aioelect.rules.yml"
 
 
 def promtool(*args: str, cwd: Path | None = None) -> str:
-    """What promtool says; a failure if it doesn't agree."""
+    """Run promtool, check that it succeeds, and return its output."""
     done = subprocess.run([find_program("promtool"), *args], cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
 class Prometheus:
-    """One running Prometheus that scrapes and evaluates every second; a context manager."""
+    """A Prometheus server that scrapes and evaluates its rules every second. Use it as a context manager."""
 
     def __init__(self, targets: Sequence[int], rules: str) -> None:
         self._targets = targets
@@ -45,7 +45,7 @@ class Prometheus:
             "rule_files": ["rules.yml"],
             "scrape_configs": [{"job_name": "workers", "static_configs": [{"targets": targets}]}],
         }
-        (folder / "prometheus.yml").write_text(json.dumps(config))  # which is YAML as well
+        (folder / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         self._log = (folder / "log").open("wb")
@@ -70,26 +70,26 @@ class Prometheus:
         self._end()
 
     def query(self, expr: str) -> list[dict[str, Any]]:
-        """The present result of an expression."""
+        """Return the current result of a PromQL expression."""
         found: list[dict[str, Any]] = self._get("query", query=expr)["result"]
         return found
 
     def firing(self) -> set[str]:
-        """The alerts that fire now."""
+        """Return the names of the alerts that are firing."""
         return {alert["labels"]["alertname"] for alert in self._get("alerts")["alerts"] if alert["state"] == "firing"}
 
     def _get(self, path: str, **parameters: object) -> Any:
         url = f"{self.url}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
-        with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310 - our own address
-            body = json.load(answer)
+        with urllib.request.urlopen(url, timeout=10) as response:  # noqa: S310 - a local URL
+            body = json.load(response)
         assert body["status"] == "success", body
         return body["data"]
 
     def _ready(self) -> bool:
         assert self._process.poll() is None, Path(self._log.name).read_text()
         try:
-            with urllib.request.urlopen(f"{self.url}/-/ready", timeout=1) as answer:  # noqa: S310 - our own address
-                return bool(answer.status == 200)
+            with urllib.request.urlopen(f"{self.url}/-/ready", timeout=1) as response:  # noqa: S310 - a local URL
+                return bool(response.status == 200)
         except OSError:
             return False
 

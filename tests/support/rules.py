@@ -1,4 +1,4 @@
-"""What the proxy does at which command: rules and what they match."""
+"""The rules that tell the fault proxy which commands to delay, hold, drop or cut."""
 
 import asyncio
 import time
@@ -13,7 +13,7 @@ Direction = Literal["request", "reply"]
 
 @dataclass(frozen=True)
 class Command:
-    """A command that came by (or a message, in the reply direction): its words, connection number and time."""
+    """A command or Pub/Sub message that the proxy has seen, with its connection number and arrival time."""
 
     args: tuple[bytes, ...]
     connection: int
@@ -21,7 +21,7 @@ class Command:
 
     @property
     def name(self) -> str:
-        """Its first word in capitals."""
+        """The command name in upper case."""
         return self.args[0].decode(errors="replace").upper()
 
 
@@ -29,16 +29,16 @@ Match = str | Callable[[Command], bool] | None
 
 
 class Switchboard(Protocol):
-    """What a rule needs of its proxy."""
+    """The part of `Proxy` that a rule uses."""
 
     rules: "list[Rule]"
 
     def run(self, act: Callable[[], object]) -> None:
-        """Call something in the proxy's own loop."""
+        """Call a function in the proxy's event loop."""
 
 
 class Rule:
-    """What to do when a certain command comes by; made by `Proxy.request` and `Proxy.reply`."""
+    """An action that is applied to matching commands. Create rules with `Proxy.request` and `Proxy.reply`."""
 
     def __init__(
         self,
@@ -59,45 +59,45 @@ class Rule:
         self.hits: list[Command] = []
 
     def delay(self, seconds: float) -> Self:
-        """Let it through that many seconds later."""
+        """Forward the frame after a delay of `seconds`."""
         self.action, self.seconds = "delay", seconds
         return self._install()
 
     def hold(self) -> Self:
-        """Keep it until `release()`."""
+        """Hold the frame until `release()` is called."""
         self.action = "hold"
         return self._install()
 
     def drop(self) -> Self:
-        """Swallow it; the connection stays."""
+        """Discard the frame, and keep the connection open."""
         self.action = "drop"
         return self._install()
 
     def cut(self, *, reset: bool = False) -> Self:
-        """Close the connection instead of passing it on, by RST if `reset`."""
+        """Close the connection instead of forwarding the frame. With `reset`, send a TCP RST."""
         self.action, self.reset = "cut", reset
         return self._install()
 
     def release(self) -> None:
-        """Let held frames go, now and later."""
+        """Forward the held frames, and stop holding later frames."""
         self._proxy.run(self._released.set)
 
     def remove(self) -> None:
-        """Stop matching; what is held goes on."""
+        """Remove the rule, and forward any frames that it holds."""
         self.release()
         self._proxy.run(lambda: self._proxy.rules.remove(self) if self in self._proxy.rules else None)
 
     async def reached(self, times: int = 1, timeout: float = 5.0) -> Command:
-        """Wait until the rule has acted `times` times; return the command that it acted on last."""
+        """Wait until the rule has been applied `times` times, and return the command of that application."""
         await eventually(lambda: len(self.hits) >= times, timeout)
         return self.hits[times - 1]
 
     async def wait_released(self) -> None:
-        """Block until `release()`; for the proxy."""
+        """Wait until `release()` is called. Only the proxy calls this."""
         await self._released.wait()
 
     def takes(self, direction: Direction, command: Command) -> bool:
-        """Count the command if it matches, and say whether the rule acts on it; for the proxy."""
+        """Count the command if it matches, and return whether the rule applies to it. Only the proxy calls this."""
         if direction != self._direction or self._connection not in (None, command.connection):
             return False
         if isinstance(self._match, str) and command.name != self._match.upper():

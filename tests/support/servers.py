@@ -1,7 +1,7 @@
-"""A real Redis or Valkey server as an object, and free ports for servers of any kind.
+"""Real Redis and Valkey servers, and free ports for servers of any kind.
 
-A server listens on a free TCP port and on a unix socket in a folder of its own, keeps nothing on disk unless told to,
-and ends with the test process, even if that is killed.
+A server listens on a free TCP port and on a Unix socket in its own folder. It persists no data unless it is configured
+to, and it exits with the test process, even if that process is killed.
 """
 
 import contextlib
@@ -38,7 +38,7 @@ class Binary:
 
     @property
     def title(self) -> str:
-        """Name and exact version, for people."""
+        """The product name and exact version, for display."""
         return f"{self.product} {'.'.join(map(str, self.version))}"
 
 
@@ -51,13 +51,13 @@ def find_binary(version: str | None = None) -> Binary:
         if product
         else _default_program()
     )
-    answer = subprocess.check_output([path, "--version"], text=True)
-    match = re.search(r"(?:v=|version )(\d+)\.(\d+)\.(\d+)", answer)
-    assert match, answer
+    output = subprocess.check_output([path, "--version"], text=True)
+    match = re.search(r"(?:v=|version )(\d+)\.(\d+)\.(\d+)", output)
+    assert match, output
     return Binary(
         path,
         tuple(map(int, match.groups())),
-        product=next((one for one in ("Redis", "Kvrocks") if answer.title().startswith(one)), "Valkey"),
+        product=next((one for one in ("Redis", "Kvrocks") if output.title().startswith(one)), "Valkey"),
     )
 
 
@@ -77,8 +77,8 @@ _PORTS_PER_PROCESS = 100
 def _own_ports() -> Iterator[int]:
     """Reserve a block of TCP ports, so that no other test process takes the port of a server that is restarting.
 
-    The reservation is a UDP socket on the block's first port, open until this process ends. All blocks lie below the
-    range that the kernel hands out, and so do the cluster bus ports, 10000 above.
+    The reservation is a UDP socket on the block's first port, which stays open until this process exits. All blocks are
+    below the kernel's ephemeral port range, and so are their cluster bus ports, which are 10000 higher.
     """
     for first in range(11000, 21000, _PORTS_PER_PROCESS):
         with socket.socket(type=socket.SOCK_DGRAM) as reservation, contextlib.suppress(OSError):
@@ -93,7 +93,7 @@ def free_port() -> int:
     for port in itertools.islice(_own_ports(), _PORTS_PER_PROCESS):
         if _bindable(port) and _bindable(port + 10000):
             return port
-    raise OSError("this process uses all its ports")
+    raise OSError("all ports reserved for this process are in use")
 
 
 def _bindable(port: int) -> bool:
@@ -107,13 +107,13 @@ def _bindable(port: int) -> bool:
 
 
 class ServerFailed(Exception):
-    """The server did not start, or answered a command with an error."""
+    """The server did not start, or replied to a command with an error."""
 
 
 class Server:
     """One server process; `lines` and `settings` go into its configuration file (underscores become dashes).
 
-    Methods block for some milliseconds; those with an `a` in front leave the event loop free meanwhile.
+    The methods block briefly. `astart()` and `arestart()` do not block the event loop.
     """
 
     def __init__(
@@ -150,101 +150,101 @@ class Server:
 
     @property
     def url(self) -> str:
-        """Its address as a redis:// URL."""
+        """The server's redis:// URL."""
         return f"redis://127.0.0.1:{self.port}"
 
     @property
     def pid(self) -> int:
-        """Its process id; only while it runs."""
+        """The process ID. It is available only after the server has been started."""
         assert self._process is not None, "not started"
         return self._process.pid
 
     @property
     def running(self) -> bool:
-        """Whether the process is there (it may be paused)."""
+        """Whether the process is running or paused."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def log(self) -> str:
-        """What the server wrote to its log."""
+        """The contents of the server's log."""
         path = self.folder / "log"
         return path.read_text(errors="replace") if path.exists() else ""
 
     def client(self, *, unix: bool = False, **options: Any) -> Redis:
-        """Make a client as a user would, with redis-py's own defaults; close it, or use it with `async with`."""
+        """Create a client with redis-py's default settings. The caller must close it."""
         if unix:
             return Redis(unix_socket_path=str(self.unix_path), **options)
         return Redis(host="127.0.0.1", port=self.port, **options)
 
     def call(self, *args: str | bytes | float, timeout: float = 5.0) -> Any:
-        """Send one command on a connection of its own and return the raw answer: bytes, int, list or None."""
+        """Send one command on a new connection, and return the raw reply: bytes, an int, a list or None."""
         with socket.create_connection(("127.0.0.1", self.port), timeout=timeout) as connection:
-            connection.sendall(hiredis.pack_command(args))  # type: ignore[arg-type]  # the stub knows one-tuples only
+            connection.sendall(hiredis.pack_command(args))  # type: ignore[arg-type]  # the stub allows only 1-tuples
             reader = hiredis.Reader(notEnoughData=...)
-            while (answer := reader.gets()) is ...:
+            while (reply := reader.gets()) is ...:
                 data = connection.recv(65536)
                 if not data:
                     raise ConnectionError("server closed the connection")
                 reader.feed(data)
-        if isinstance(answer, hiredis.ReplyError):
-            raise ServerFailed(str(answer))
-        return answer
+        if isinstance(reply, hiredis.ReplyError):
+            raise ServerFailed(str(reply))
+        return reply
 
     def info(self, section: str = "default") -> dict[str, str]:
-        """INFO as a dictionary."""
+        """Return the output of INFO as a dictionary."""
         text: str = self.call("INFO", section).decode()
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
     def start(self) -> None:
-        """Start it and return when it answers; it loads what lies in its folder."""
+        """Start the server, and wait until it responds. It loads any data that is saved in its folder."""
         for pause in self._starting():
             time.sleep(pause)
 
     async def astart(self) -> None:
-        """Do the same and leave the event loop free."""
+        """The async version of `start()`."""
         await _drive(self._starting())
 
     def stop(self) -> None:
-        """End it in good order (SIGTERM)."""
+        """Shut the server down cleanly (SIGTERM)."""
         for pause in self._stopping():
             time.sleep(pause)
 
     def restart(self, *, keep_data: bool) -> None:
-        """Stop and start on the same port, with the data (saved first) or empty."""
+        """Restart the server on the same port, with or without its data."""
         for pause in self._restarting(keep_data):
             time.sleep(pause)
 
     async def arestart(self, *, keep_data: bool) -> None:
-        """Do the same and leave the event loop free."""
+        """The async version of `restart()`."""
         await _drive(self._restarting(keep_data))
 
     def kill(self) -> None:
-        """End it at once (SIGKILL); what was not saved is gone."""
+        """Kill the server (SIGKILL). Unsaved data is lost."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
     def pause(self) -> None:
-        """Freeze it (SIGSTOP): connections stay, nothing answers, time goes on."""
+        """Pause the server (SIGSTOP). Its connections stay open, but it does not respond."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it go on (SIGCONT)."""
+        """Resume the paused server (SIGCONT)."""
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
 
     def save(self) -> None:
-        """Write the data to disk: the next start comes back with it, and with it only."""
+        """Save a snapshot, which the next start loads."""
         self.call("SAVE")
 
     def wipe(self) -> None:
-        """Remove what was saved."""
+        """Remove the saved data and the cluster configuration."""
         self.wipe_data()
         (self.folder / "nodes.conf").unlink(missing_ok=True)
 
     def wipe_data(self) -> None:
-        """Remove the data that was saved; in a cluster a node still knows its place."""
+        """Remove the saved data, but keep the cluster configuration."""
         for name in ("dump.rdb", "appendonly.aof", "appendonlydir"):
             path = self.folder / name
             if path.is_dir():
@@ -253,7 +253,7 @@ class Server:
                 path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Kill it and remove its folder."""
+        """Kill the server, and remove its folder."""
         self.kill()
         shutil.rmtree(self.folder, ignore_errors=True)
 
@@ -267,7 +267,7 @@ class Server:
         if self._mode != "sentinel":
             settings |= {"save": '""', "appendonly": "no", "repl-diskless-sync-delay": 0}
             if self.binary.version >= (7, 0, 0):
-                # Of use in tests (DEBUG SLEEP, DEBUG RELOAD); Redis 6.2 always has it.
+                # Tests use DEBUG SLEEP and DEBUG RELOAD. In Redis 6.2, DEBUG is always enabled.
                 settings["enable-debug-command"] = "yes"
         settings |= {key.replace("_", "-"): value for key, value in self._settings.items()}
         settings["port"] = self.port
@@ -278,7 +278,7 @@ class Server:
 
     def _spawn(self) -> "subprocess.Popen[bytes]":
         config = self.folder / "conf"
-        # A sentinel rewrites its file to remember what it learnt; a restart must not wipe that.
+        # A sentinel stores its state in its configuration file, so a restart must not overwrite the file.
         if self._mode != "sentinel" or not config.exists():
             config.write_text(self._configuration())
         argv = [*self._variables, str(self.binary.path), *self._arguments()]
@@ -290,14 +290,14 @@ class Server:
         assert not self.running, "already running"
         give_up = time.monotonic() + timeout
         process = self._spawn()
-        while not self._answers():
+        while not self._responds():
             if process.poll() is not None:
-                raise ServerFailed(f"{self.binary.title} ended at its start:\n{self._output()}")
+                raise ServerFailed(f"{self.binary.title} exited during startup:\n{self._output()}")
             if time.monotonic() > give_up:
                 self.kill()
                 raise ServerFailed(f"{self.binary.title} was not ready within {timeout} s:\n{self._output()}")
             yield 0.002
-        # A snapshot serves one start: otherwise a later kill would seem to lose nothing.
+        # Use a snapshot only once. Otherwise the old data would reappear after a later kill.
         (self.folder / "dump.rdb").unlink(missing_ok=True)
 
     def _stopping(self, timeout: float = 3.0) -> Iterator[float]:
@@ -319,8 +319,8 @@ class Server:
             self.wipe()
         yield from self._starting()
 
-    def _answers(self) -> bool:
-        """Whether PING is answered by anything but LOADING; a demand for a password is an answer too."""
+    def _responds(self) -> bool:
+        """Return whether PING gets any reply other than LOADING. An authentication error counts as a reply."""
         try:
             self.call("PING", timeout=1.0)
         except ServerFailed as error:

@@ -1,4 +1,4 @@
-"""How long a soak runs, and its seed: short and always the same, except in `make soak`."""
+"""The duration and seed of the soak tests. They are short and use a fixed seed, except under `make soak`."""
 
 import os
 import random

@@ -1,7 +1,7 @@
 """Certificates for tests over TLS.
 
-The embedded server has no TLS, so a `Proxy` with `tls=certificates.server` stands before a plain server:
-what a client sees is the same, and rules work, since the proxy reads what was decrypted.
+The embedded server does not support TLS, so a `Proxy` with `tls=certificates.server` terminates TLS in front of a plain
+server. The client cannot tell the difference, and the proxy's rules apply to the decrypted traffic.
 """
 
 import ssl
@@ -13,14 +13,14 @@ import trustme
 
 @dataclass(frozen=True)
 class Certificates:
-    """A throw-away authority: the server's context, and the file a client needs to trust it."""
+    """The server's SSL context, and the certificate file of the temporary CA that a client must trust."""
 
     server: ssl.SSLContext
     ca_file: Path
 
 
 def make_certificates(folder: Path) -> Certificates:
-    """Make an authority and a certificate for the loopback address."""
+    """Create a certificate authority, and a certificate for the loopback address."""
     authority = trustme.CA()
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1", "localhost").configure_cert(context)

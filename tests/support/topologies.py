@@ -1,6 +1,6 @@
-"""More than one server: a replica, a Sentinel deployment, a cluster; with timeouts short enough for tests.
+"""Multi-server Redis deployments (replication, Sentinel and Cluster), with timeouts that are short enough for tests.
 
-Everything is set up by commands, so no redis-cli is needed and Redis 6.2 will do.
+They are set up with ordinary commands, so they need no redis-cli, and work with Redis 6.2.
 """
 
 from contextlib import ExitStack
@@ -17,14 +17,14 @@ SLOTS = 16384
 
 
 def start_replica_of(master: Server, version: str | None = None, **settings: Any) -> Server:
-    """Start a replica, with the same version unless another is given; return when it is in step; close it yourself."""
+    """Start a replica, and wait until it is in sync. The caller must close it. The default version is the master's."""
     replica = Server(version=version or master.version, replicaof=f"127.0.0.1 {master.port}", **settings)
     replica.start()
-    eventually_sync(lambda: _in_step(replica), timeout=15)
+    eventually_sync(lambda: _in_sync(replica), timeout=15)
     return replica
 
 
-def _in_step(replica: Server) -> bool:
+def _in_sync(replica: Server) -> bool:
     return replica.info("replication").get("master_link_status") == "up"
 
 
@@ -53,9 +53,9 @@ class _Group:
 
 
 class SentinelGroup(_Group):
-    """One master, one replica and three sentinels; blocks for one to three seconds at its start.
+    """One master, one replica and three sentinels. Starting them blocks for one to three seconds.
 
-    `kill` or `pause` the `master`, then `await promoted()`. That takes about two seconds.
+    To cause a failover, kill or pause `master`, and then `await promoted()`. That takes about two seconds.
     """
 
     name = "main"
@@ -68,17 +68,17 @@ class SentinelGroup(_Group):
         self.sentinels: list[Server] = []
 
     def sentinel(self, **options: Any) -> Sentinel:
-        """Make redis-py's Sentinel client; `.master_for(group.name)` gives the client to hand out."""
+        """Create a redis-py Sentinel client. Call its `master_for(group.name)` to get a client for the master."""
         addresses = [("127.0.0.1", sentinel.port) for sentinel in self.sentinels]
         return Sentinel(addresses, **options)  # type: ignore[no-untyped-call,unused-ignore]  # untyped in redis-py
 
     def client(self, **options: Any) -> Redis:
-        """Make a client of the master."""
+        """Create a client for the master."""
         client: Redis = self.sentinel().master_for(self.name, **options)
         return client
 
     async def promoted(self, timeout: float = 20.0) -> Server:
-        """Wait until the replica has become the master and every sentinel says so; return it."""
+        """Wait until all running sentinels report that the replica is the new master, and return that server."""
         await eventually(
             lambda: all(self._has_moved(sentinel) for sentinel in self.sentinels if sentinel.running), timeout
         )
@@ -100,22 +100,22 @@ class SentinelGroup(_Group):
         # Sentinels find each other through the master, every two seconds.
         eventually_sync(lambda: all(self._knows_all(sentinel) for sentinel in self.sentinels), timeout=20)
 
-    def _facts(self, sentinel: Server) -> dict[bytes, bytes]:
+    def _master_state(self, sentinel: Server) -> dict[bytes, bytes]:
         words = sentinel.call("SENTINEL", "master", self.name)
         return dict(zip(words[::2], words[1::2], strict=True))
 
     def _knows_all(self, sentinel: Server) -> bool:
-        facts = self._facts(sentinel)
-        return (facts[b"flags"], facts[b"num-slaves"], facts[b"num-other-sentinels"]) == (b"master", b"1", b"2")
+        state = self._master_state(sentinel)
+        return (state[b"flags"], state[b"num-slaves"], state[b"num-other-sentinels"]) == (b"master", b"1", b"2")
 
     def _has_moved(self, sentinel: Server) -> bool:
-        # Clients refuse a master with other flags: that it is down, or still being promoted.
-        facts = self._facts(sentinel)
-        return (facts[b"flags"], int(facts[b"port"])) == (b"master", self.replica.port)
+        # Clients reject a master that has other flags, for example while it is down or still being promoted.
+        state = self._master_state(sentinel)
+        return (state[b"flags"], int(state[b"port"])) == (b"master", self.replica.port)
 
 
 class Cluster(_Group):
-    """Three masters and a replica of the first; blocks for two to four seconds at its start."""
+    """Three masters, and a replica of the first master. Starting them blocks for two to four seconds."""
 
     def __init__(self, version: str | None = None, **settings: Any):
         super().__init__()
@@ -123,7 +123,8 @@ class Cluster(_Group):
         self._settings: dict[str, Any] = {
             "cluster_enabled": "yes",
             "cluster_node_timeout": 1000,
-            # The replica stands whatever the age of its data: tests kill masters soon after the start.
+            # Allow a failover regardless of the age of the replica's data, because tests kill masters soon after
+            # startup.
             "cluster_replica_validity_factor": 0,
             **settings,
         }
@@ -132,28 +133,28 @@ class Cluster(_Group):
 
     @property
     def nodes(self) -> list[Server]:
-        """All four."""
+        """The three masters and the replica."""
         return [*self.masters, self.replica]
 
     def client(self, **options: Any) -> RedisCluster:
-        """Make redis-py's cluster client; use it with `async with`."""
+        """Create a redis-py cluster client. Use it with `async with`."""
         nodes = [ClusterNode("127.0.0.1", node.port) for node in self.nodes]
         return RedisCluster(startup_nodes=nodes, **options)
 
     def owner(self, key: str) -> Server:
-        """Find the node that serves a key now."""
+        """Return the node that currently serves a key."""
         slot = int(self._any().call("CLUSTER", "KEYSLOT", key))
         for first, last, master, *_ in self._any().call("CLUSTER", "SLOTS"):
             if first <= slot <= last:
                 return next(node for node in self.nodes if node.port == master[1])
-        raise LookupError(f"nobody serves slot {slot}")
+        raise LookupError(f"no node serves slot {slot}")
 
     def key_on(self, node: Server, pattern: str = "{%d}") -> str:
-        """Make a key (or name) that a node serves, by counting up in `pattern`."""
+        """Return a key or lock name that the node serves, by trying successive numbers in `pattern`."""
         return next(key for key in (pattern % n for n in range(10_000)) if self.owner(key) is node)
 
     async def promoted(self, timeout: float = 20.0) -> Server:
-        """Wait until the replica serves the slots of the first master, for every node that runs."""
+        """Wait until the replica has replaced the first master, and all running nodes report a healthy cluster."""
         await eventually(
             lambda: (
                 self.replica.info("replication")["role"] == "master"
@@ -176,28 +177,28 @@ class Cluster(_Group):
             server.call("CLUSTER", "MEET", "127.0.0.1", servers[0].port)
         eventually_sync(lambda: all(self._known(server) == 4 for server in servers), timeout=20)
         first = self.masters[0].call("CLUSTER", "MYID")
-        # The replica may have met the first master only by hearsay so far.
+        # So far, the replica may know the first master only through gossip, so the command is retried.
         eventually_sync(lambda: self._replicates(first), timeout=20)
-        eventually_sync(lambda: _in_step(self.replica) and all(map(self._sees_replica, servers)), timeout=20)
+        eventually_sync(lambda: _in_sync(self.replica) and all(map(self._sees_replica, servers)), timeout=20)
         eventually_sync(lambda: all(self._healthy(server) for server in servers), timeout=20)
         for server in servers:
-            self._wait_until_it_hears_all(server)
+            self._wait_for_pubsub(server)
 
-    def _wait_until_it_hears_all(self, node: Server) -> None:
-        """A new cluster says that it is healthy a moment before it passes on what is published."""
+    def _wait_for_pubsub(self, node: Server) -> None:
+        """Wait until Pub/Sub works. A new cluster reports that it is healthy shortly before it forwards messages."""
         silent = {str(other.port).encode(): other for other in self.nodes}
         client: Any = redis.Redis("127.0.0.1", node.port)
         with client, client.pubsub() as subscription:
             subscription.subscribe("hello")
 
-            def hears_all() -> bool:
+            def received_from_all() -> bool:
                 for port, other in silent.items():
                     other.call("PUBLISH", "hello", port)
                 while message := subscription.get_message(timeout=0.01):
                     silent.pop(message["data"], None)
                 return not silent
 
-            eventually_sync(hears_all, timeout=20)
+            eventually_sync(received_from_all, timeout=20)
 
     def _any(self) -> Server:
         return next(node for node in self.nodes if node.running)

@@ -1,4 +1,4 @@
-"""For tests in virtual time."""
+"""Helpers for tests that run in virtual time."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,14 +8,14 @@ from aioelect.stores import Store
 
 
 def stopwatch() -> Callable[[], float]:
-    """Return a function that gives the seconds since now, rounded to a tenth."""
+    """Return a function that returns the seconds elapsed since this call, rounded to 0.1."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     return lambda: round(loop.time() - began, 1)
 
 
 async def is_held(store: Store, name: str = "a") -> bool:
-    """Ask the store itself."""
+    """Return whether the store has a holder for the lock."""
     return await store.holder(name, timeout=1) is not None
 
 
@@ -25,7 +25,7 @@ async def forever(*_: object) -> None:
 
 
 async def ignore_cancellation(seconds: float) -> None:
-    """Work that takes this long, whatever happens."""
+    """Work that runs for `seconds`, and ignores all cancellations."""
     elapsed = stopwatch()
     while elapsed() < seconds:
         with suppress(asyncio.CancelledError):

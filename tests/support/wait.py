@@ -1,7 +1,7 @@
-"""Wait for a condition, never for a length of time.
+"""Helpers that wait for a condition instead of sleeping for a fixed time.
 
-A test that sleeps and hopes is slow on a fast machine and red on a slow one. These helpers poll often, return as soon
-as the condition holds, and fail with what was last seen.
+A fixed sleep wastes time on a fast machine, and makes the test fail on a slow one. These helpers poll frequently,
+return as soon as the condition is true, and report the last observed value on a timeout.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from typing import Any, TypeVar, overload
 T = TypeVar("T")
 
 POLL = 0.002, 0.05
-"""Seconds between two looks, at first and at most: short beside what was waited, and no burden on a busy machine."""
+"""The minimum and maximum polling interval, in seconds. The interval grows with the time already waited."""
 
 
 @overload
@@ -21,7 +21,7 @@ async def eventually(predicate: Callable[[], Awaitable[T | None]], timeout: floa
 @overload
 async def eventually(predicate: Callable[[], T | None], timeout: float = 5.0) -> T: ...
 async def eventually(predicate: Callable[[], Any], timeout: float = 5.0) -> Any:
-    """Return the first truthy result of `predicate` (plain or async); AssertionError after `timeout` seconds."""
+    """Return the first truthy result of `predicate` (sync or async). Raise AssertionError after `timeout` seconds."""
     began = time.monotonic()
     while True:
         result = predicate()
@@ -32,7 +32,7 @@ async def eventually(predicate: Callable[[], Any], timeout: float = 5.0) -> Any:
 
 
 def eventually_sync(predicate: Callable[[], T | None], timeout: float = 5.0) -> T:
-    """Do the same without an event loop, for fixtures and for tests that block theirs."""
+    """The synchronous version of `eventually()`."""
     began = time.monotonic()
     while True:
         value = predicate()
@@ -42,7 +42,7 @@ def eventually_sync(predicate: Callable[[], T | None], timeout: float = 5.0) -> 
 
 
 def _pause(began: float, timeout: float, predicate: Callable[[], object], last: object) -> float:
-    """Until the next look; AssertionError if the time is up."""
+    """Return the delay before the next poll, or raise AssertionError if the timeout has passed."""
     waited = time.monotonic() - began
     if waited >= timeout:
         raise AssertionError(_failure(predicate, timeout, last))
@@ -50,7 +50,7 @@ def _pause(began: float, timeout: float, predicate: Callable[[], object], last: 
 
 
 def _failure(predicate: Callable[[], object], timeout: float, last: object) -> str:
-    """Quote the condition's source: a lambda's name says nothing."""
+    """Return the failure message. It quotes the predicate's source code, because a lambda has no useful name."""
     try:
         text = inspect.getsource(predicate).strip()
     except (OSError, TypeError):

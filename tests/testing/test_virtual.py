@@ -1,4 +1,4 @@
-"""Virtual time."""
+"""The event loop with virtual time."""
 
 import asyncio
 import time
@@ -10,22 +10,22 @@ from aioelect.testing import Deadlock, suspend, virtual_time
 from support.virtual import forever
 
 
-def test_deadlock() -> None:
+def test_waiting_forever_raises_deadlock() -> None:
     with pytest.raises(Deadlock):
         virtual_time(forever)()
 
 
 @virtual_time
-async def test_time_waits_for_threads() -> None:
+async def test_time_does_not_jump_while_a_thread_is_running() -> None:
     await asyncio.wait_for(asyncio.to_thread(time.sleep, 0.05), 3600)
 
 
 @virtual_time
-async def test_no_processes() -> None:
+async def test_starting_a_subprocess_raises() -> None:
     with pytest.raises(RuntimeError, match="virtual time"):
         await asyncio.create_subprocess_exec("true")
 
 
-def test_suspend_needs_virtual_time() -> None:
+def test_suspend_raises_outside_virtual_time() -> None:
     with pytest.raises(ConfigurationError, match="virtual_time"):
         suspend(1)
