@@ -114,6 +114,7 @@ class Schedules:
         self._health = health
         self._definitions: defaultdict[str, dict[Process, Definition]] = defaultdict(dict)
         self._last_used: dict[str, Definition] = {}
+        self._displaced: dict[Definition, float] = {}  # the time from which each displaced definition counts again
 
     def define(self, process: Process, name: str, interval: float) -> Definition:
         self._world.log(process.name, f"adds {name} with an interval of {interval:g} s", name)
@@ -136,17 +137,26 @@ class Schedules:
 
     def note_start(self, name: str, definition: Definition) -> None:
         previous, self._last_used[name] = self._last_used.get(name, definition), definition
-        if previous.interval == definition.interval or previous not in self._live(name) or self._health.data_lost:
+        if previous.interval == definition.interval:
             return
-        if self._health.is_healthy(previous.process.host) and self._health.is_healthy(definition.process.host):
+        healthy = [each for each in self._live(name) if self._health.is_healthy(each.process.host)]
+        if previous in healthy and definition in healthy and not self._health.data_lost:
             both = f"{previous.process.name} and {definition.process.name}"
             self._world.fail(f"{both} run {name} on different schedules", name)
+        # An unhealthy instance may drop out of the group, and then another schedule replaces its schedule. If its
+        # schedule returns later, it does not catch up on the time in between.
+        for each in self._live(name):
+            if each.interval == previous.interval and each not in healthy:
+                self._displaced[each] = math.inf
+            elif each.interval == definition.interval and each in self._displaced:
+                self._displaced[each] = self._world.now
 
     def required_runs(self, name: str, until: float) -> list[float]:
         """Return the due times of the surviving schedule, from when the first running instance added it."""
-        first = min(self._live(name), key=lambda each: each.since)
-        start = math.ceil((EPOCH + first.since + _MAX_CLOCK_ERROR) / first.interval)
-        return [number * first.interval for number in range(start, math.floor((EPOCH + until) / first.interval) + 1)]
+        (interval,) = {each.interval for each in self._live(name)}
+        since = min(self._displaced.get(each, each.since) for each in self._live(name))
+        first = math.ceil((EPOCH + min(since, until) + _MAX_CLOCK_ERROR) / interval)
+        return [number * interval for number in range(first, math.floor((EPOCH + until) / interval) + 1)]
 
     def _live(self, name: str) -> list[Definition]:
         return [each for each in self._definitions[name].values() if each.process.alive]
