@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))  # their `support` package starts the servers
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))  # the benchmarks start servers with tests/support
 
 from bench.main import main
 

@@ -1,4 +1,4 @@
-"""The charts on the performance page. Draw them in a fresh process, so that later cases inherit none of the memory."""
+"""The charts on the performance page. Draw them in a new process, so that their memory does not affect later cases."""
 
 import io
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ _COLORS = {library: f"C{number}" for number, library in enumerate(LIBRARIES)}
 def overload(
     sizes: Sequence[int], rates: Mapping[str, Sequence[float]], failures: Mapping[str, Sequence[int]]
 ) -> Chart:
-    """Draw each library's rate and failures over the size of the burst."""
+    """Draw each library's rate and failures against the size of the burst."""
     figure = Figure(figsize=(8, 3.4), layout="constrained")
     left, right = figure.subplots(1, 2)
     for axes, title, series in (left, "Completed locks per second", rates), (right, "Failures", failures):

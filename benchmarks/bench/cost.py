@@ -1,4 +1,4 @@
-"""What waiting and holding cost, and how that grows."""
+"""The cost of waiting for locks and of holding them, and how that cost scales."""
 
 import asyncio
 import time
@@ -16,13 +16,14 @@ from support.servers import Server
 def idle(quick: bool) -> Rows:
     """An idle waiter.
 
-    The commands that it sends in two ttls of 5 s, while the lock stays held. Aim: about one each ttl.
+    The table shows how many commands a waiter sends while another client holds the lock. They are counted for two ttls
+    of 5 s each. Target: about one command per ttl.
     """
     ttl, seconds = (5, 0.5) if quick else (5, 10)
     with ExitStack() as stack:
         ports = {library: stack.enter_context(Server()).port for library in LIBRARIES}
         counts = in_processes(*(partial(_count_commands, name, port, ttl, seconds) for name, port in ports.items()))
-    yield "library", "commands each ttl"
+    yield "library", "commands per ttl"
     for library, count in zip(LIBRARIES, counts, strict=True):
         yield library, f"{count * ttl / seconds:.1f}"
 
@@ -34,7 +35,7 @@ async def _count_commands(library: str, port: int, ttl: int, seconds: float) -> 
 
     count = 0
     async with Redis(host=HOST, port=port, socket_timeout=None) as redis, connect(library, port) as lock:
-        async with lock("idle", ttl if library == "aioelect" else 1000):  # the rivals don't renew
+        async with lock("idle", ttl if library == "aioelect" else 1000):  # the other libraries don't renew
             holder = {client["addr"] for client in await redis.client_list()}
             waiter = asyncio.create_task(wait())
             await asyncio.sleep(0.5)
@@ -49,13 +50,13 @@ async def _count_commands(library: str, port: int, ttl: int, seconds: float) -> 
 def held(quick: bool) -> Rows:
     """Many held locks.
 
-    One process holds them for 20 s, with a ttl of 15 s. The memory includes the task that holds each. Aim: none lost,
-    6 KiB each, and at most 25% of a core.
+    One process holds 10,000 locks for 20 s, with a ttl of 15 s. The memory per lock includes the task that holds the
+    lock. Target: no lost locks, 6 KiB per lock, and at most 25% of a core.
     """
     count, seconds = (100, 0.5) if quick else (10_000, 20)
     with Server() as server:
         [(lost, memory, cpu)] = in_processes(partial(_hold, server.port, count, seconds))
-    yield "locks", "lost", "memory each", "share of a core"
+    yield "locks", "lost", "memory per lock", "share of a core"
     yield f"{count:,}", str(lost), f"{memory / count / 1024:.1f} KiB", f"{cpu:.1%}"
 
 
@@ -89,8 +90,8 @@ async def _hold(port: int, count: int, seconds: float) -> tuple[int, int, float]
 def growth(quick: bool) -> Rows:
     """Growth.
 
-    All tasks ask at once, and each takes and releases one lock; the table has the time for each lock. Aim: it doesn't
-    grow with the number of tasks.
+    All tasks start at the same time, and each task acquires and releases one lock. The table shows the total time
+    divided by the number of tasks. Target: this time does not grow with the number of tasks.
     """
     sizes = [10, 100] if quick else [10, 100, 1000, 10_000]
     yield "library", "names", *(f"{size:,} tasks" for size in sizes)
@@ -98,7 +99,7 @@ def growth(quick: bool) -> Rows:
         for library, one_name in ("aioelect", False), ("redis-py", False), ("aioelect", True):
             crowds = [["hot" if one_name else f"name:{n}" for n in range(size)] for size in sizes]
             times = [in_processes(partial(_time_each, library, server.port, names))[0] for names in crowds]
-            yield library, "one for all" if one_name else "one each", *(f"{1e6 * each:,.0f} µs" for each in times)
+            yield library, "one shared" if one_name else "one per task", *(f"{1e6 * each:,.0f} µs" for each in times)
 
 
 async def _time_each(library: str, port: int, names: list[str]) -> float:

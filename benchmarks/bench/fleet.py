@@ -1,4 +1,4 @@
-"""What a large fleet costs the store. It runs in the simulator of the tests, so one machine is enough."""
+"""The load that a large fleet puts on the store. These cases use the tests' simulator, so one machine is enough."""
 
 import asyncio
 import logging
@@ -24,12 +24,13 @@ _JOBS, _INTERVAL = 50, 10.0
 def fleet(quick: bool) -> Rows:
     """A fleet on one simulated Redis.
 
-    The real library runs in simulated time, with a ttl of 15 s and the server 1 ms away. There is one election, or a
-    group with 128 partitions, or 50 jobs that each run for 1 s every 10 s. Requests are counted for two ttls in the
-    steady state. Then a working instance is killed, and the takeover lasts until others have begun all of its work.
+    The real library runs in simulated time, with a ttl of 15 s and the server 1 ms away. The workload is one election,
+    a group with 128 partitions, or 50 jobs that each run for 1 s every 10 s. Requests are counted for two ttls in the
+    steady state. Then an instance that has work is killed. The takeover time is the time until other instances have
+    started all of that work.
     """
     sizes = {_election: [10, 100, 1000], _partitions: [10, 30], _jobs: [10, 30]}
-    yield "workload", "instances", "requests per second", "for each instance", "takeover"
+    yield "workload", "instances", "requests per second", "per instance", "takeover"
     cases = [(workload, count) for workload, counts in sizes.items() for count in ([3] if quick else counts)]
     results = on_all_cores([partial(_simulate, Workload(each), partial(_measure, count=n)) for each, n in cases])
     for (workload, count), (rate, takeover) in zip(cases, results, strict=True):
@@ -93,11 +94,12 @@ async def _take_over(cluster: Cluster) -> float:
 def deploy(quick: bool) -> Rows:
     """A rolling deploy of a scheduler.
 
-    It is simulated like the fleet. Each job runs for 0.1 s every 4 s. One instance after another is replaced: the new
-    one starts, and 1 s later the old one is shut down gracefully. The extra requests are those beyond the cost of the
-    same runs in the steady state, until a ttl after the deploy. Aim: under 15 requests for each run before it.
+    This case uses the same simulation as the fleet. Each job runs for 0.1 s every 4 s. The instances are replaced one
+    at a time: a new instance starts, and 1 s later an old instance is shut down gracefully. "Extra requests" are the
+    requests beyond what the same runs cost in the steady state, counted until one ttl after the deploy. Target: fewer
+    than 15 requests per run before the deploy.
     """
-    yield "instances", "jobs", "requests for each run", "extra requests", "for each instance replaced", "longest delay"
+    yield "instances", "jobs", "requests per run", "extra requests", "per replaced instance", "longest delay"
     counts, jobs = ([2], 5) if quick else ([50, 10, 3], _JOBS)
     results = on_all_cores([partial(_simulate_deploy, count, jobs) for count in counts])
     for count, (per_run, extra, delay) in zip(counts, results, strict=True):

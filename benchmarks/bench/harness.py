@@ -1,4 +1,4 @@
-"""Fresh processes, a slow network, and figures."""
+"""Helpers for running code in new processes, adding network latency, and computing statistics."""
 
 import asyncio
 import gc
@@ -34,7 +34,7 @@ _FORK = multiprocessing.get_context("fork")  # everything is imported already, s
 
 
 def in_processes(*mains: Main[T]) -> list[T]:
-    """Run async functions side by side in fresh processes, and return their results."""
+    """Run async functions concurrently in new processes, and return their results."""
     with ProcessPoolExecutor(len(mains), _FORK) as pool:
         return list(pool.map(_run, mains))
 
@@ -46,14 +46,14 @@ def in_fresh_process(function: Callable[[], T]) -> T:
 
 
 def on_all_cores(functions: Sequence[Callable[[], T]]) -> list[T]:
-    """Call functions whose speed doesn't matter in other processes, and return their results."""
+    """Call functions in parallel processes, and return their results. Use this only if their speed is not measured."""
     with ProcessPoolExecutor(mp_context=_FORK) as pool:
         return [future.result() for future in [pool.submit(function) for function in functions]]
 
 
 @contextmanager
 def in_background(main: Main[object]) -> Iterator[None]:
-    """Run an async function in a fresh process, and kill that at the end of the block."""
+    """Run an async function in a fresh process, and kill the process at the end of the block."""
     process = _FORK.Process(target=_run, args=[main])
     process.start()
     try:
@@ -65,7 +65,7 @@ def in_background(main: Main[object]) -> Iterator[None]:
 
 @contextmanager
 def relay(port: int, delay: float, counter: c_longlong | None = None) -> Iterator[int]:
-    """Give a port from which requests reach the server after `delay` seconds. A shared `counter` counts them."""
+    """Yield a port that forwards requests to the server after `delay` seconds, and counts them in `counter`."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with in_background(partial(_relay, listener, port, delay, counter)):
@@ -78,13 +78,13 @@ def percentile(values: Sequence[float], percent: int) -> float:
 
 
 def resident_bytes() -> int:
-    """Return the memory that this process uses."""
+    """Return the resident memory of this process, in bytes."""
     gc.collect()
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 def ms(seconds: float) -> str:
-    """Format a short time."""
+    """Format a duration in milliseconds."""
     return f"{1000 * seconds:,.1f} ms"
 
 

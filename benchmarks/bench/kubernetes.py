@@ -1,4 +1,4 @@
-"""Hand-over on a real Kubernetes API server."""
+"""Handover on a real Kubernetes API server."""
 
 import asyncio
 import random
@@ -22,17 +22,18 @@ from support.wait import eventually
 
 
 def hand_over(quick: bool) -> Rows:
-    """Hand-over of a Kubernetes Lease.
+    """Handover of a Kubernetes Lease.
 
-    From the start of a release to the start of the waiter's block, 10 times. client-go is a kube-scheduler with default
-    settings, timed only until it begins its winning try. Aim: under 0.1 of client-go's time.
+    The time from the start of a release to the start of the waiter's block, measured 10 times. client-go is represented
+    by a kube-scheduler with default settings, and is timed only until it starts its successful attempt. Target: less
+    than 0.1 times the time of client-go.
     """
     count, spread = (1, 0) if quick else (10, 6)
     with ApiServer() as server:
         cluster = Kubernetes(server)
         ours = time_hand_overs(partial(_connect, cluster.kubeconfig), count, hold=0.3)
         theirs = asyncio.run(_time_client_go(cluster, count, spread))
-    yield "waiter", "median", "longest", "of client-go's time"
+    yield "waiter", "median", "longest", "relative to client-go"
     for waiter, times in ("aioelect", ours), ("client-go", theirs):
         yield waiter, ms(median(times)), ms(max(times)), f"{median(times) / median(theirs):.3f}"
 

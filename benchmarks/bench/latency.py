@@ -1,4 +1,4 @@
-"""How soon a waiting process gets a lock. All processes read the same monotonic clock."""
+"""How soon a waiting process acquires a lock. All processes read the same monotonic clock."""
 
 import asyncio
 import random
@@ -17,11 +17,12 @@ Connect = Callable[[], Connected]
 
 
 def hand_over(quick: bool) -> Rows:
-    """Hand-over after a release.
+    """Handover after a release.
 
-    From the end of one process's block to the start of another's, 20 times. Aim: under 0.1 of redis-py's time.
+    The time from the end of one process's block to the start of another process's block, measured 20 times. Target:
+    less than 0.1 times the time of redis-py.
     """
-    yield "server", "library", "median", "longest", "of redis-py's time"
+    yield "server", "library", "median", "longest", "relative to redis-py"
     with Server() as server, relay(server.port, 0.001) as far_port:
         for place, port in ("1 ms away", far_port), ("loopback", server.port):
             times = {name: time_hand_overs(partial(connect, name, port), 1 if quick else 20) for name in LIBRARIES}
@@ -30,7 +31,7 @@ def hand_over(quick: bool) -> Rows:
 
 
 def time_hand_overs(library: Connect, count: int, *, hold: float = 0.05) -> list[float]:
-    """Return the seconds that each hand-over takes, after the waiter has waited for at least `hold`."""
+    """Return the seconds that each handover takes, after the waiter has waited for at least `hold`."""
     here, there = Pipe()
     left, entered = in_processes(partial(_give, library, here, count, hold), partial(_take, library, there, count))
     return [b - a for a, b in zip(left, entered, strict=True)]
@@ -42,9 +43,9 @@ async def _give(library: Connect, other: Connection, count: int, hold: float) ->
         for n in range(count):
             async with lock("baton", TTL):
                 other.send("held")
-                await asyncio.sleep(hold + 0.1 * (n + 0.5) / count)  # spread evenly over the rivals' poll interval
+                await asyncio.sleep(hold + 0.1 * (n + 0.5) / count)  # spread evenly over the polling interval
                 times.append(time.monotonic())
-            await asyncio.to_thread(_hear, other)
+            await asyncio.to_thread(_receive, other)
     return times
 
 
@@ -52,23 +53,24 @@ async def _take(library: Connect, other: Connection, count: int) -> list[float]:
     times = []
     async with library() as lock:
         for _ in range(count):
-            await asyncio.to_thread(_hear, other)
+            await asyncio.to_thread(_receive, other)
             async with lock("baton", TTL):
                 times.append(time.monotonic())
             other.send("released")
     return times
 
 
-def _hear(other: Connection) -> None:
+def _receive(other: Connection) -> None:
     if not other.poll(60):
         raise TimeoutError("the other process has failed")
     other.recv()
 
 
 def take_over(quick: bool) -> Rows:
-    """Take-over after a crash.
+    """Takeover after a crash.
 
-    A process with 20 locks (ttl 2 s) is killed. From the expiry of each in the server to the start of a waiter's block.
+    A process that holds 20 locks with a ttl of 2 s is killed. The table shows the time from the expiry of each lock on
+    the server to the start of a waiter's block.
     """
     count, ttl = (1, 1) if quick else (20, 2)
     names = [f"crash-{n:02}" for n in range(count)]
@@ -77,14 +79,14 @@ def take_over(quick: bool) -> Rows:
         with Server() as server:
             library, (here, there) = partial(connect, name, server.port), Pipe()
             with in_background(partial(_hold, library, names, ttl, there)):
-                _hear(here)
+                _receive(here)
             expiries = {name: _expires_at(server, name) for name in names}
             [delays] = in_processes(partial(_inherit, library, expiries, ttl))
         yield name, ms(median(delays)), ms(max(delays))
 
 
 def _expires_at(server: Server, name: str) -> float:
-    """Of a name's keys, the lock is the first to expire."""
+    """Return when a lock expires. Among the keys that contain its name, the lock's own key expires first."""
     ttls = [(server.call("PTTL", key), time.monotonic()) for key in server.call("KEYS", f"*{name}*")]
     return min((now + int(left) / 1000 for left, now in ttls if left >= 0), default=time.monotonic())
 

@@ -1,4 +1,4 @@
-"""aioelect and its rivals, with their default settings. Only the number of connections is tuned, in their favour."""
+"""aioelect and the other libraries, with default settings. Only the pool size is tuned, in favour of the others."""
 
 import asyncio
 import sys
@@ -25,7 +25,7 @@ Connected = AbstractAsyncContextManager[MakeLock]
 
 HOST = "127.0.0.1"
 TTL = 15
-_CONNECTIONS = 50  # with 1,000 tasks, redis-py is faster with these than with 10, 20, 100 or no limit
+_CONNECTIONS = 50  # with 1,000 tasks, redis-py is faster with 50 than with 10, 20, 100 or no limit
 
 
 def _client(port: int, tasks: int) -> Redis:
@@ -60,7 +60,7 @@ async def _pottery(port: int, tasks: int) -> AsyncIterator[MakeLock]:
 
 @asynccontextmanager
 async def _python_redis_lock(port: int, _tasks: int) -> AsyncIterator[MakeLock]:
-    """It blocks, so an asyncio service has to call it in threads."""
+    """python-redis-lock is synchronous, so an asyncio service has to call it in threads."""
     loop = asyncio.get_running_loop()
     with redis.Redis(host=HOST, port=port, socket_timeout=None) as client, ThreadPoolExecutor(_CONNECTIONS) as threads:
 
@@ -87,12 +87,12 @@ if sys.version_info >= (3, 12):
     @asynccontextmanager
     async def _grelmicro(port: int, tasks: int) -> AsyncIterator[MakeLock]:
         async with _client(port, tasks) as client, RedisProvider.from_client(client).lock() as backend:
-            # Its locks are meant to be declared once.
+            # grelmicro's locks are meant to be declared once.
             yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
 
     LIBRARIES["grelmicro"] = _grelmicro
 
 
 def connect(library: str, port: int, tasks: int = 1) -> Connected:
-    """Set a library up for this many tasks."""
+    """Set up a library for the given number of concurrent tasks."""
     return LIBRARIES[library](port, tasks)

@@ -1,4 +1,4 @@
-"""Measure aioelect beside other libraries, and print Markdown. Needs Linux, and a quiet machine."""
+"""Benchmark aioelect against other libraries, and print the results as Markdown. Requires an idle Linux machine."""
 
 import argparse
 import inspect
@@ -37,7 +37,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
 
 
 def main() -> None:
-    """Run the command line. A missed aim doesn't change the exit code."""
+    """Run the command line. A missed target doesn't change the exit code."""
     parser = argparse.ArgumentParser(prog="python benchmarks", description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--quick", action="store_true", help="only check that the cases work")
@@ -75,11 +75,11 @@ def _report(names: list[str], quick: bool) -> Iterator[str | Chart]:
     yield ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in LIBRARIES) + ".\n"
     if "grelmicro" not in LIBRARIES:
         yield "**grelmicro is left out, because it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n"
-    yield "The server is on loopback. Where it is 1 ms away, a relay holds each request for that long."
+    yield 'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.'
     yield "In the first four cases, the libraries take turns in rounds of 0.8 s. With the server 1 ms away, the figures"
-    yield "are medians of three rounds; on loopback there is one round. Within a tenth of an aim counts as met."
+    yield "are medians of three rounds. On loopback, there is one round. A result within 10% of its target meets it."
     if quick:
-        yield "\n**A quick run is smaller than described, and its figures mean nothing.**"
+        yield "\n**A quick run is smaller than described, and its figures are not meaningful.**"
     for name in names:
         title, _, method = (inspect.getdoc(CASES[name]) or "").partition(".\n\n")
         yield f"\n## {title}\n\n{method}\n"

@@ -23,10 +23,10 @@ class _Outcome(NamedTuple):
 def overload(quick: bool) -> Rows:
     """Overload.
 
-    One lock is held. Then a burst of tasks starts at once, and each takes and releases a lock of its own, with a ttl of
-    15 s. A failure is any exception, such as for a lock that expired before its release. The other libraries don't
-    renew, so their held lock has a ttl that outlasts the burst. Each burst runs once. Aim: no failures, and the held
-    lock is kept.
+    While one lock is held, a burst of tasks starts at the same time. Each task acquires and releases its own lock, with
+    a ttl of 15 s. Any exception counts as a failure, for example when a lock expires before its release. The other
+    libraries don't renew locks, so their held lock has a ttl that outlasts the burst. Each burst is measured once.
+    Target: no failures, and the held lock is not lost.
     """
     sizes = [100, 500] if quick else [1000, 5000, 20_000, 50_000]
     rates: dict[str, list[float]] = {library: [] for library in _COMPARED}

@@ -21,8 +21,8 @@ _DAY = 86400
 def scheduler(quick: bool) -> Rows:
     """200 jobs on 3 instances.
 
-    Their runs are spread over 10 s, and then all are idle for 5 s. Aim: they start within 50 ms of their time (p99),
-    and an idle instance takes under 2% of a core.
+    The due times of the jobs are spread over 10 s, and then all instances are idle for 5 s. Target: 99% of the runs
+    start within 50 ms of their due time, and an idle instance uses less than 2% of a core.
     """
     jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 1.5 * TTL, 5)
     first = time.time() + start_up  # after the rebalancing at the end of the instances' probation
@@ -31,7 +31,7 @@ def scheduler(quick: bool) -> Rows:
         results = in_processes(*[partial(_instance, server.port, times, idle)] * 3)
     delays = [delay for own, _ in results for delay in own]
     middle, p99 = percentile(delays, 50), percentile(delays, 99)
-    yield "runs", "median delay", "p99", "share of a core for each idle instance"
+    yield "runs", "median delay", "p99", "share of a core per idle instance"
     yield f"{len(delays)} of {jobs}", ms(middle), ms(p99), ", ".join(f"{cpu:.2%}" for _, cpu in results)
 
 
@@ -54,8 +54,9 @@ async def _instance(port: int, times: list[float], idle: float) -> tuple[list[fl
 def many_jobs(quick: bool) -> Rows:
     """10,000 jobs that are due together.
 
-    3 instances have all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do nothing, and
-    are due 50 s after the instances start. Then all are idle for a ttl, and the growth of their memory is measured.
+    Each of 3 instances has all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do
+    nothing, and are due 50 s after the instances start. After the runs, the instances are idle for one ttl, and then
+    their memory growth is measured.
     """
     count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 50, 60, TTL)
     requests = RawValue(c_longlong)
@@ -102,8 +103,8 @@ def many_jobs(quick: bool) -> Rows:
     yield "figure", "value"
     yield "jobs that ran exactly once", f"{list(runs).count(1):,} of {count:,}"
     yield "delay: median, p99, longest", ", ".join(f"{percentile(started, percent):.1f} s" for percent in (50, 99, 100))
-    yield "memory of an instance", f"{growth / 2**20:.0f} MiB, or {growth / count / 1024:.1f} KiB for each job"
+    yield "memory of an instance", f"{growth / 2**20:.0f} MiB, or {growth / count / 1024:.1f} KiB per job"
     yield "time to start all instances", f"{busy_for:.0f} s"
-    yield "requests to start all instances", f"{at_start / count:.1f} for each job"
-    yield "requests for each run", f"{(after_runs - at_start) / count:.1f}"
+    yield "requests to start all instances", f"{at_start / count:.1f} per job"
+    yield "requests per run", f"{(after_runs - at_start) / count:.1f}"
     yield "requests of all idle instances", f"{idle_rate:.1f} per second"

@@ -1,4 +1,4 @@
-"""Locks taken and released each second. The libraries take turns, so that noise affects them alike."""
+"""Locks acquired and released per second. The libraries take turns, so that noise affects them equally."""
 
 import asyncio
 import math
@@ -27,7 +27,8 @@ class _Slice(NamedTuple):
 def alone(quick: bool) -> Rows:
     """One task.
 
-    It takes and releases a free lock, again and again. Aim: 0.95 times redis-py, 1 ms away.
+    A single task repeatedly acquires and releases an uncontended lock. Target: 0.95 times the throughput of redis-py,
+    with the server 1 ms away.
     """
     return _compare(_Load(1, 1, one_name=False), quick)
 
@@ -35,7 +36,8 @@ def alone(quick: bool) -> Rows:
 def crowd(quick: bool) -> Rows:
     """1,000 tasks and names.
 
-    Each task has a lock of its own. Aim: 1.5 times redis-py, 1 ms away.
+    Each task repeatedly acquires and releases its own lock. Target: 1.5 times the throughput of redis-py, with the
+    server 1 ms away.
     """
     return _compare(_Load(1, 100 if quick else 1000, one_name=False), quick)
 
@@ -43,7 +45,8 @@ def crowd(quick: bool) -> Rows:
 def tasks(quick: bool) -> Rows:
     """20 tasks, one name.
 
-    Each holds the lock for 1 ms. Aim: 1.4 times redis-py, 1 ms away.
+    The tasks compete for one lock, and hold it for 1 ms at a time. Target: 1.4 times the throughput of redis-py, with
+    the server 1 ms away.
     """
     return _compare(_Load(1, 2 if quick else 20, one_name=True), quick)
 
@@ -51,7 +54,8 @@ def tasks(quick: bool) -> Rows:
 def processes(quick: bool) -> Rows:
     """4 processes, one name.
 
-    Each has 5 tasks that hold the lock for 1 ms. Aim: 1.15 times redis-py, 1 ms away, with no wait over 200 ms.
+    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time. Target: 1.15 times the
+    throughput of redis-py with the server 1 ms away, and no wait longer than 200 ms.
     """
     return _compare(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
 
@@ -59,8 +63,9 @@ def processes(quick: bool) -> Rows:
 def waits(quick: bool) -> Rows:
     """Waiting times under contention.
 
-    4 processes with 5 tasks each hold one name for 1 ms, again and again for 3 s, with the server 1 ms away. A wait
-    lasts from the request to the start of the block. Waits that are in progress at the end are completed, and count.
+    4 processes with 5 tasks each compete for one lock for 3 s, and hold it for 1 ms at a time. The server is 1 ms away.
+    A wait lasts from the request to the start of the block. Waits that are in progress after 3 s are completed and
+    included.
     """
     load, warm_up, seconds = (_Load(2, 1, one_name=True), 0.0, 0.1) if quick else (_Load(4, 5, one_name=True), 0.5, 3.0)
     with Server() as server, relay(server.port, 0.001) as port:
@@ -73,7 +78,7 @@ def waits(quick: bool) -> Rows:
 
 def _compare(load: _Load, quick: bool) -> Rows:
     rounds, warm_up, seconds = (1, 0.0, 0.1) if quick else (3, 0.4, 0.8)
-    yield "server", "library", "locks/s", "times redis-py", "longest wait"
+    yield "server", "library", "locks/s", "relative to redis-py", "longest wait"
     with Server() as server, relay(server.port, 0.001) as far_port:
         for place, port, repeats in ("1 ms away", far_port, rounds), ("loopback", server.port, 1):
             slices: dict[str, list[_Slice]] = {library: [] for library in LIBRARIES}
@@ -97,7 +102,7 @@ async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds
 
     async def repeat(name: str) -> None:
         nonlocal count
-        done_at = -math.inf  # so that each task takes a lock, even if a busy machine starts it late
+        done_at = -math.inf  # each task acquires at least once, even if a busy machine starts it late
         while done_at < end:
             asked_at = time.monotonic()
             async with lock(name, TTL):
@@ -105,7 +110,8 @@ async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds
                     times.append(now - asked_at)
                 if load.one_name:
                     await asyncio.sleep(0.001)
-            # Count the part that lies in the slice: 1,000 tasks move in step, so whole locks come in thousands.
+            # Count the fraction of this cycle that falls within the measured period. 1,000 tasks advance in lockstep,
+            # so counting only whole cycles would round the result to thousands.
             done_at = time.monotonic()
             count += max(0.0, min(done_at, end) - max(asked_at, begin)) / (done_at - asked_at)
 

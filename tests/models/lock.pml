@@ -14,7 +14,7 @@
 #define CLAIMS 3     /* acquisitions, each with its own owner value */
 #define WAITERS 2    /* processes; claims 0 and 2 belong to the same one, so they share their place in the queue */
 #define TTL 2        /* ticks */
-#define GRANTS 3     /* how often the server grants the lock anew */
+#define GRANTS 3     /* the maximum number of new grants */
 
 #define FREE 255
 #define waiter(claim) (claim % WAITERS)
@@ -28,7 +28,7 @@ bool queued[WAITERS];
 
 /* The claims */
 bool acquire_sent[CLAIMS], release_sent[CLAIMS];
-byte attempt_left[CLAIMS];  /* ticks for which the request under way would make the term valid */
+byte attempt_left[CLAIMS];  /* ticks for which the request in flight would make the term valid */
 byte term_left[CLAIMS];     /* ticks until the deadline of the term */
 
 /* The resource */
@@ -49,7 +49,7 @@ inline reserve_for_first_waiter() {
 inline serve_acquire(claim) {
     if
     :: lock == FREE -> reserve_for_first_waiter()
-    :: true  /* a single attempt passes the queue */
+    :: true  /* an acquisition with wait=0 bypasses the queue */
     fi;
     if
     :: lock == claim -> expires_in = TTL  /* the reply to an earlier attempt was lost */
@@ -123,7 +123,7 @@ release:
     atomic { term_left[me] = 0; attempt_left[me] = 0; token = 0; term = 0; release_sent[me] = true }
 }
 
-/* Any request that was ever sent may arrive now, when nobody waits for its reply any more. */
+/* Any request that was ever sent may arrive now, when no client is waiting for its reply. */
 active proctype network() {
     byte claim;
 end:

@@ -2,10 +2,10 @@
  * The rounds of QuorumStore, on three servers.
  *
  * It follows quorum_vote.lua, quorum_confirm.lua and quorum_release.lua. The network may lose a request, delay it without
- * limit, or repeat it. Any server may lose its data at any moment, and the clock of one is ahead.
+ * limit, or repeat it. Any server may lose its data at any moment, and one server's clock is ahead.
  *
- * There are no ticks here, because lock.pml has shown what they provide: a vote outlasts the deadline of the round that
- * asked for it. So a vote may expire at any moment, unless it is `promised` to a round whose deadline hasn't passed.
+ * This model has no ticks. It relies on the result of lock.pml: a vote outlasts the deadline of the round that requested
+ * it. A vote may therefore expire at any moment, unless it is `promised` to a round whose deadline hasn't passed.
  *
  * Properties:
  *   one_holder   Two claims never have a valid term at the same time.

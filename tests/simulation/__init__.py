@@ -1,1 +1,1 @@
-"""Deterministic simulation of aioelect, in the style of FoundationDB and TigerBeetle. README.md is the guide."""
+"""Deterministic simulation of aioelect, in the style of FoundationDB and TigerBeetle. See README.md."""

@@ -26,7 +26,7 @@ def main() -> int:
     if sys.flags.hash_randomization:  # the order of sets of strings would differ between runs
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
-    # Each seed gets a fork of this process, so what they all need is loaded first.
+    # Each seed runs in a fork of this process, so load the shared modules before forking.
     anyio.run(anyio.sleep, 0)
     gc.freeze()
     failures = 0

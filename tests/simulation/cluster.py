@@ -56,10 +56,10 @@ class Cluster:
         self.instances: dict[str, Instance] = {}
         self._workloads = workloads
         self._numbers = itertools.count(1)
-        self._dead: list[Instance] = []  # no finalizer runs in a process that was killed
+        self._dead: list[Instance] = []  # kept alive, because a killed process must not run finalizers
 
     async def commission(self) -> None:
-        """Let the servers of a quorum vote at once."""
+        """Let the servers of a new quorum vote immediately."""
         store = make_store(list(self.servers), self.ttl)
         if isinstance(store, QuorumStore):
             await store.commission()
@@ -80,7 +80,7 @@ class Cluster:
         self._dead.append(instance)
 
     async def shut_down(self, host: str, *, drain: bool) -> None:
-        """Ask an instance to stop, and wait until its main task has ended. Even a dead store must not prevent that."""
+        """Ask an instance to stop, and wait for it. The shutdown must finish even if the store is unavailable."""
         instance = self.instances[host]
         self.world.log(instance.process.name, "gets SIGTERM" if drain else "gets SIGINT")
         instance.process.call_soon(lambda: instance.stop(drain=drain))

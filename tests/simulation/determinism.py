@@ -1,4 +1,4 @@
-"""Removes what would differ between two runs of a seed. These changes are never undone, so a run needs its own process.
+"""Removes all sources of nondeterminism. The changes are permanent, so each run needs its own process.
 
 The order of sets of strings is fixed separately, by PYTHONHASHSEED.
 """

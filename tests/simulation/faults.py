@@ -1,4 +1,4 @@
-"""What can go wrong. Each fault is a coroutine that harms one host or server, and repairs it before it returns."""
+"""The faults. Each is a coroutine that disrupts one host or server, and restores it before it returns."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -17,7 +17,7 @@ def _ttls(cluster: Cluster, shortest: float, longest: float) -> float:
 
 
 async def _at_any_step(cluster: Cluster, host: str) -> None:
-    """Wait for a few iterations of an instance's event loop. A random time would nearly always find it idle."""
+    """Wait for a few iterations of an instance's event loop. At a random time, the loop is usually idle."""
     process = cluster.instances[host].process
     reached = asyncio.get_running_loop().create_future()
     process.after_steps(cluster.random.randrange(1, 40), lambda: reached.set_result(None))
@@ -90,7 +90,7 @@ async def broken_work(cluster: Cluster, host: str) -> None:
 
 
 async def burst(cluster: Cluster, host: str) -> None:
-    with cluster.health.incident(host, Severity.TOLERATED, "takes a burst of locks"):
+    with cluster.health.incident(host, Severity.TOLERATED, "acquires a burst of locks"):
         task = cluster.instances[host].start(Workload(workloads.burst))
         while not task.done():
             await asyncio.sleep(0.1)
@@ -112,7 +112,7 @@ async def cut(cluster: Cluster, host: str) -> None:
     await _at_any_step(cluster, host)
     directions = cluster.random.choice([BOTH, BOTH[:1], BOTH[1:]])
     server = cluster.random.choice([None, *cluster.servers.values()])
-    # If its requests still arrive, a waiter keeps winning a lock that it never hears of.
+    # If a waiter's requests still arrive, it keeps acquiring the lock without receiving the reply.
     severity = Severity.DISABLING if "requests" in directions else Severity.BLOCKING
     description = f"loses its {' and '.join(directions)} on the way to {server.name if server else 'all servers'}"
     with cluster.health.incident(host, severity, description):
@@ -121,14 +121,14 @@ async def cut(cluster: Cluster, host: str) -> None:
 
 async def latency(cluster: Cluster, host: str) -> None:
     delay = _ttls(cluster, 0.01, cluster.random.choice([0.1, 0.6]))
-    # A reply that comes after the deadline is as good as lost.
+    # A reply that arrives after the deadline has the same effect as a lost reply.
     severity = Severity.TOLERATED if delay < 0.1 * cluster.ttl else Severity.BLOCKING
     with cluster.health.incident(host, severity, f"has {delay:.2f} s of latency in each direction"):
         await _impair(cluster, Impairment(host, delay=delay), _ttls(cluster, 0.5, 4))
 
 
 async def failing_link(cluster: Cluster, host: str) -> None:
-    """The last confirmation is late, so a holder that counted from its arrival would outlast its lock."""
+    """Delay the last renewal reply. A holder that measured its ttl from the reply would outlast its lock."""
     delay = _ttls(cluster, 0.25, 0.45)
     with cluster.health.incident(host, Severity.BLOCKING, f"gets its replies after {delay:.2f} s, and is then cut off"):
         await _impair(cluster, Impairment(host, directions=["replies"], delay=delay), _ttls(cluster, 0.5, 1.5))
@@ -167,7 +167,7 @@ async def data_loss(cluster: Cluster, server: str) -> None:
         cluster.health.data_lost = True
         if len(cluster.servers) == 1:
             cluster.health.locks_forgotten_at = cluster.world.now
-        else:  # a quorum promises to be safe even if a majority forgets its locks at once
+        else:  # a quorum must stay safe even if a majority loses its locks at the same time
             for other in cluster.servers.values():
                 if other.name != server and cluster.random.random() < 0.5:
                     with cluster.health.incident(other.name, Severity.DISABLING, "is flushed"):
@@ -181,7 +181,7 @@ async def hang(cluster: Cluster, server: str) -> None:
 
 async def slow_server(cluster: Cluster, server: str) -> None:
     delay = _ttls(cluster, 0.02, 0.2)
-    with cluster.health.incident(server, Severity.TOLERATED, f"answers after {delay:.2f} s"):
+    with cluster.health.incident(server, Severity.TOLERATED, f"responds after {delay:.2f} s"):
         impairment = Impairment(server=cluster.servers[server], directions=["replies"], delay=delay)
         await _impair(cluster, impairment, _ttls(cluster, 1, 4))
 

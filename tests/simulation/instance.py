@@ -28,7 +28,7 @@ class Workload:
     """Something that each instance does for as long as it runs.
 
     Attributes:
-        names: the locks that somebody has to work on, and for how many ttls each is idle by design.
+        names: the locks that need a holder, each with the number of ttls for which it may be idle by design.
         tasks: how many tasks of an instance call `run`.
         drains: whether `run` returns when the instance is `stopping`. If not, a shutdown cancels it.
     """
@@ -46,7 +46,7 @@ class Instance:
         broken: while this is set, the work of electors and partitions raises at once.
         tasks: the running tasks of the workloads.
         cancelled: the tasks that the application itself has cancelled.
-        last_loss: when it last lost a lock.
+        last_loss: the time at which this instance last lost a lock.
     """
 
     def __init__(

@@ -102,7 +102,7 @@ class Definition(NamedTuple):
 
 
 class Schedules:
-    """One schedule per job is in force at a time, and the surviving schedule loses no catch-up run.
+    """One schedule per job is active at a time, and the surviving schedule loses no catch-up run.
 
     Attributes:
         release: the number of the application release that instances should run. The operator changes it.
@@ -126,7 +126,7 @@ class Schedules:
             self._world.log(process.name, f"removes {name}", name)
 
     def unavailable(self) -> list[str]:
-        """Return the jobs that no instance has, or whose schedule in force may exist only on unhealthy instances."""
+        """Return the jobs that no instance has, or whose active schedule may exist only on unhealthy instances."""
         names = []
         for name in self._definitions:
             live = self._live(name)

@@ -1,4 +1,4 @@
-"""One simulation from start to end: faults, recovery, shutdown, and a look at what is left."""
+"""Runs one simulation: faults, recovery, shutdown, and a check for leaked resources."""
 
 import asyncio
 import gc
@@ -29,12 +29,12 @@ from simulation.workloads import (
 from simulation.world import Loop, World
 
 _LOCK_KEY = re.compile(r"aioelect:\{.*\}(#\d+)?")
-_MOST_REQUESTS = 2000  # more than a burst of locks on every host needs
-_MOST_PERMANENT_KEYS = 10  # a record for each job and group, however often instances have restarted
+_MAX_REQUESTS = 2000  # more than a burst of locks on every host needs
+_MAX_PERMANENT_KEYS = 10  # one record per job, index and group, regardless of the number of restarts
 
 
 def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
-    """Run a simulation, and return its world. This process is of no further use afterwards."""
+    """Run a simulation, and return its world. This changes global state, so call it only once per process."""
     make_deterministic(seed)
     scenario = SCENARIOS[scenario_name](random.Random(f"scenario {seed}"))
     world = World(seed)
@@ -55,7 +55,7 @@ def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
         world.run_until(director.done)
         if not world.violation:
             director.result()
-            gc.collect()  # asyncio reports an exception that nobody has retrieved when it frees the task
+            gc.collect()  # asyncio reports an unretrieved exception only when the task is collected
     except Exception:  # noqa: BLE001 - reported with the seed and the timeline
         world.fail(traceback.format_exc())
     return world
@@ -90,7 +90,7 @@ async def _monitor(cluster: Cluster) -> None:
     while True:
         before = {server: server.requests for server in cluster.servers.values()}
         await asyncio.sleep(cluster.ttl / 10)
-        if (requests := max(server.requests - count for server, count in before.items())) > _MOST_REQUESTS:
+        if (requests := max(server.requests - count for server, count in before.items())) > _MAX_REQUESTS:
             cluster.world.fail(f"an instance is busy-waiting: a server got {requests} requests in a tenth of a ttl")
         checker = cluster.checker
         for name in *checker.controls.paused, *checker.schedules.unavailable():
@@ -122,12 +122,12 @@ async def _check_servers_are_clean(cluster: Cluster) -> None:
             cluster.world.fail(f"{server.name} still has the locks {locks} after all instances have shut down")
     await asyncio.sleep(3600)
     for server in cluster.servers.values():
-        if len(keys := server.keyspace.keys()) > _MOST_PERMANENT_KEYS:
+        if len(keys := server.keyspace.keys()) > _MAX_PERMANENT_KEYS:
             cluster.world.fail(f"{server.name} still has {keys} an hour after all instances have shut down")
 
 
 class _TimelineHandler(logging.Handler):
-    """Puts the log of aioelect into the timeline. An exception that it didn't expect is a failure."""
+    """Adds aioelect's log messages to the timeline. An unexpected exception in the log fails the simulation."""
 
     def __init__(self, world: World) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A Redis server with a clock of its own. It speaks RESP2, and runs the real scripts in Lua 5.1, as Redis does."""
+"""A Redis server with its own clock. It speaks RESP2, and runs the real scripts in Lua 5.1, as Redis does."""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -16,7 +16,7 @@ class Server:
     """Executes commands at once, and never loses a write unless it is restarted without its data.
 
     Args:
-        clock: returns its wall time, in seconds.
+        clock: a function that returns the server's wall-clock time, in seconds.
         conditional_delete: "DELEX" as in Redis 8.4, "DELIFEQ" as in Valkey 9, or None as in older servers.
     """
 
@@ -57,7 +57,7 @@ class Server:
         self.keyspace = Keyspace(self._milliseconds)
 
     def execute(self, command: Sequence[bytes]) -> Reply:
-        """Return the reply to a command. One that isn't simulated raises, so that it can't go unnoticed."""
+        """Return the reply to a command. A command that is not simulated raises, so that the gap is noticed."""
         name, args = command[0].decode().upper(), command[1:]
         if name in self._unknown:
             return ReplyError(f"ERR unknown command '{name}'")
@@ -124,7 +124,7 @@ class Server:
 
 
 class Session:
-    """The server's end of a connection. `send` takes the bytes for the client; empty ones close the connection."""
+    """The server's end of a connection. `send` writes bytes to the client, and empty bytes close the connection."""
 
     def __init__(self, server: Server, send: Callable[[bytes], None]) -> None:
         self.send = send

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from aioelect._util import clock
 
-EPOCH = 1_800_000_000.0  # what a correct wall clock shows when a simulation begins
+EPOCH = 1_800_000_000.0  # the correct wall-clock time at the start of a simulation
 TURN = 50e-6  # seconds that one iteration of an event loop takes
 
 
@@ -28,14 +28,14 @@ class Entry(NamedTuple):
 
 
 class Violation(NamedTuple):
-    """A broken promise."""
+    """A violated guarantee."""
 
     text: str
     subject: str | None
 
 
 class World:
-    """The true time, in seconds from the start, and the queue of everything that is going to happen."""
+    """The global simulated time, in seconds since the start, and the queue of future events."""
 
     def __init__(self, seed: int) -> None:
         self.now = 0.0
@@ -49,7 +49,7 @@ class World:
         heapq.heappush(self._queue, (max(time, self.now), next(self._order), callback, args))
 
     def run_until(self, done: Callable[[], bool]) -> None:
-        """Let time pass until the condition holds, or a promise is broken."""
+        """Process events until the condition is true or a guarantee is violated."""
         while not (done() or self.violation):
             self.now, _, callback, args = heapq.heappop(self._queue)
             callback(*args)
@@ -90,13 +90,13 @@ class Loop(asyncio.BaseEventLoop):
         return self.world.now < self._frozen_until
 
     def freeze(self, seconds: float = math.inf, *, suspend: bool = False) -> None:
-        """Run nothing for a while. With `suspend`, timers stand still too, as when a laptop sleeps."""
+        """Stop running callbacks for `seconds`. With `suspend`, timers stop too, as when a laptop sleeps."""
         self._frozen_until = self.world.now + seconds
         if suspend:
             self._suspended += seconds * self._rate
 
     def after_steps(self, steps: int, callback: Callable[[], object]) -> None:
-        """Call a function when this loop has run so many more iterations."""
+        """Call a function after this loop has run `steps` more iterations."""
         self._breakpoints[self._steps + steps] = callback
 
     def clocks(self) -> AbstractContextManager[None]:
