@@ -1,4 +1,4 @@
-"""Opens the store of `--store` for the duration of a command."""
+"""Opens the store given by `--store` for the duration of a command."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

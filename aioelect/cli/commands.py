@@ -33,6 +33,8 @@ def run_command_line() -> int:
     try:
         code = cli.main(prog_name="aioelect", standalone_mode=False) or 0
     except click.UsageError as error:
+        if isinstance(error, click.MissingParameter) and error.ctx:
+            click.echo(error.ctx.get_usage(), err=True)
         click.echo(masked(error.format_message()), err=True)
         return Exit.USAGE  # click uses 2, but that would be confused with the exit code of a command under `run`
     except click.ClickException as error:

@@ -16,7 +16,7 @@ _COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
 _EXIT_CODES = {"ok": 0, "note": 0, "warning": 1, "error": 2}
 
 
-@click.command()
+@click.command(short_help="Check a store for settings that put locks at risk.")
 @json_option
 @with_store
 async def doctor(store: Store, as_json: bool) -> int:

@@ -142,7 +142,9 @@ def _render_jobs(statuses: Mapping[str, JobStatus]) -> RenderableType:
         (job, _state(status), _outcome_strip(status.history), _last_run(status), _next_run(status))
         for job, status in statuses.items()
     ]
-    parts: list[RenderableType] = [table(["job", "state", "recent runs", "last run", "next run"], rows)]
+    summary = table(["job", "state", "recent runs", "last run", "next run"], rows)
+    summary.columns[2].no_wrap = True  # the newest outcome must stay at the end of the line
+    parts: list[RenderableType] = [summary]
     outcomes = {run.outcome for status in statuses.values() for run in status.history}
     if legend := [Text.assemble(symbol, f" {outcome}") for outcome, symbol in _OUTCOMES.items() if outcome in outcomes]:
         parts += ["", Text("Recent runs, newest last: ") + Text(", ").join(legend)]
