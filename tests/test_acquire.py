@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import pytest
@@ -16,7 +17,7 @@ from aioelect import (
     StoreUnavailable,
     UsageError,
 )
-from aioelect.stores import Claim, Granted, Held
+from aioelect.stores import Claim, Granted, Held, Hint
 from aioelect.testing import Faults, MemoryStore, pause, virtual_time
 from support.virtual import forever, is_held, stopwatch
 
@@ -88,6 +89,17 @@ async def test_waiter_acquires_a_released_lock_at_once_without_polling(kind: typ
     await asyncio.gather(hold(kind(Faults(store), "a"), 33), hold(kind(Faults(store), "a"), 0))
     assert elapsed() == 33
     assert store.requests["acquire"] < 10
+
+
+@virtual_time
+async def test_waiter_that_misses_the_notification_tries_again_after_its_own_ttl() -> None:
+    class NoNotifications(MemoryStore):
+        def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
+            return nullcontext()
+
+    store, elapsed = NoNotifications(), stopwatch()
+    await asyncio.gather(hold(FencedLock(Faults(store), "a", ttl=600), 1), hold(FencedLock(Faults(store), "a"), 0))
+    assert elapsed() == 15
 
 
 @locks_and_semaphores

@@ -365,6 +365,14 @@ async def test_lead_block_raises_when_the_leadership_is_lost(elector: Elector, f
 
 
 @virtual_time
+async def test_waiting_for_a_lead_block_can_be_cancelled(elector: Elector, store: MemoryStore) -> None:
+    async with FencedLock(store, "a"):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1), elector.lead():
+                pass
+
+
+@virtual_time
 async def test_step_down_request_ends_a_lead_block_after_the_shutdown_timeout(elector: Elector) -> None:
     elapsed = stopwatch()
     async with elector.lead():

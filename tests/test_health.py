@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, UsageError
+from aioelect import ConfigurationError, Elector, Partitions, UsageError
 from aioelect.health import Health
 from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever
 
 
 @virtual_time
@@ -34,6 +35,19 @@ async def test_leader_is_not_ready_while_a_renewal_is_overdue() -> None:
 
 
 @virtual_time
+async def test_group_member_is_ready_again_after_an_outage() -> None:
+    faults = Faults(MemoryStore())
+    async with Partitions(faults, "a", count=1).running(forever) as partitions:
+        await asyncio.sleep(1)
+        faults.fail_next(1000, request="record")
+        await asyncio.sleep(20)
+        assert not partitions.health().ready
+        faults.heal()
+        await asyncio.sleep(10)
+        assert partitions.health().ready
+
+
+@virtual_time
 async def test_error_that_stops_an_elector_is_logged_and_raised_on_exit(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         async with Elector(MemoryStore(), "a").running(repr) as elector:  # type: ignore[arg-type]
@@ -42,8 +56,12 @@ async def test_error_that_stops_an_elector_is_logged_and_raised_on_exit(caplog: 
             assert "stopped after an error" in caplog.text
 
 
+@pytest.mark.parametrize("in_another_loop", [False, True])
 @virtual_time
-async def test_stop_outside_the_event_loop_raises() -> None:
-    async with Elector(MemoryStore(), "a") as elector:
+async def test_stop_outside_the_event_loop_raises(in_another_loop: bool) -> None:
+    async def stop() -> None:
+        elector.stop()
+
+    async with Elector(MemoryStore(), "a", ttl=600) as elector:
         with pytest.raises(UsageError, match="call_soon_threadsafe"):
-            await asyncio.to_thread(elector.stop)
+            await asyncio.to_thread(lambda: asyncio.run(stop()) if in_another_loop else elector.stop())

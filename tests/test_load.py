@@ -100,6 +100,15 @@ async def test_cancelled_callers_do_not_block_later_requests() -> None:
 
 
 @virtual_time
+async def test_caller_that_is_cancelled_in_the_queue_sends_no_request() -> None:
+    store = SerialStore()
+    async with burst(store, 30, 0):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(use_lock(store, "a", 0), 0.01)
+    assert store.requests["acquire"] == 30
+
+
+@virtual_time
 async def test_caller_that_is_cancelled_just_as_it_is_admitted_frees_its_slot() -> None:
     class OneAtATime(MemoryStore):
         max_in_flight = 2  # acquisitions may use half of this

@@ -394,6 +394,26 @@ async def test_release_is_retried_after_its_caller_is_cancelled(then: str) -> No
 
 
 @virtual_time
+async def test_cancellation_during_a_release_is_raised_after_the_release() -> None:
+    faults = Faults(store := MemoryStore())
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.1), FencedLock(faults, "a"):
+            faults.delay(0.2)
+    assert not await is_held(store)
+
+
+@virtual_time
+async def test_term_is_not_held_while_its_release_is_in_flight() -> None:
+    faults = Faults(MemoryStore())
+    term = await FencedLock(faults, "a").acquire()
+    faults.delay(0.2)
+    term.resign()
+    await asyncio.sleep(0.1)
+    with pytest.raises(NotHeld):
+        term.check()
+
+
+@virtual_time
 async def test_exception_in_a_listener_is_logged_and_does_not_affect_the_lock(caplog: pytest.LogCaptureFixture) -> None:
     async with FencedLock(MemoryStore(), "a", listeners=[lambda _: 1 / 0]):
         await asyncio.sleep(30)

@@ -279,13 +279,13 @@ async def test_error_in_a_task_cancels_the_block_and_is_raised_there(lock: Fence
 
 
 @virtual_time
-async def test_task_started_after_the_release_never_runs(lock: FencedLock) -> None:
+async def test_task_started_after_the_release_never_runs_and_leaves_nothing_behind(lock: FencedLock) -> None:
     started = asyncio.Queue[int]()
     async with lock as term:
         pass
     term.start_soon(started.put, 1)
     await asyncio.sleep(1)
-    assert started.empty()
+    assert started.empty() and len(asyncio.all_tasks()) == 1
 
 
 @virtual_time

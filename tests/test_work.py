@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from aioelect import Elector, FencedLock, LeaseLost, NotHeld, Term, UsageError
+from aioelect import ConfigurationError, Elector, FencedLock, LeaseLost, NotHeld, Term, UsageError
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, is_held, stopwatch
 
@@ -100,6 +100,27 @@ async def test_grace_period_after_a_loss_is_a_tenth_of_the_ttl_and_at_most_a_sec
     assert elapsed() == grace
 
 
+@pytest.mark.parametrize("resigned", [False, True])
+@virtual_time
+async def test_work_has_a_second_to_clean_up_when_other_code_cancels_all_tasks(faults: Faults, resigned: bool) -> None:
+    cancelled_at = []
+
+    async def work(term: Term) -> None:
+        if resigned:
+            term.resign()
+        for _ in range(2):
+            await swallow_one_cancellation()
+            cancelled_at.append(elapsed())
+
+    elapsed, running = stopwatch(), asyncio.create_task(Elector(faults, "a").run(work))
+    await asyncio.sleep(1)
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:  # as asyncio.run() does at its end
+        task.cancel()
+    await asyncio.wait({running})
+    assert cancelled_at == [1, 2]
+    assert running.cancelled() and not await is_held(faults)
+
+
 # Draining
 
 
@@ -129,6 +150,13 @@ async def test_resigned_leader_releases_the_lock_as_soon_as_its_block_ends(fault
 
 
 # Errors
+
+
+@virtual_time
+async def test_start_soon_rejects_a_coroutine_object(lock: FencedLock) -> None:
+    async with lock as term:
+        with pytest.raises(ConfigurationError, match="function itself"):
+            term.start_soon(forever())  # type: ignore[arg-type]
 
 
 @virtual_time
