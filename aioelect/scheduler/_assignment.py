@@ -27,6 +27,9 @@ def assign(job: Job, record: Record, roster: Roster, me: str, *, since: datetime
     """
     schedule, proposal = str(job.schedule), record.proposal
     others = [key for key in record.candidates if key != me and key in roster.members]
+    if proposal and proposal.schedule == schedule != record.schedule and proposal.member not in roster.members:
+        # The proposer may only have dropped out of the group during a store outage, so keep its start time.
+        proposal = replace(proposal, member=me)
     if proposal and (
         proposal.member not in roster.members or (proposal.member == me and proposal.schedule != schedule)
     ):

@@ -287,6 +287,21 @@ async def test_a_replaced_schedule_takes_effect_when_every_instance_has_it() -> 
 
 
 @from_midnight
+async def test_a_new_schedule_loses_no_run_if_its_first_instance_is_disconnected_during_the_deploy() -> None:
+    async with Fleet(interval=1000) as fleet:
+        old, first = await fleet.join(), await fleet.join(jobs=0)
+        fleet.add(first, "job-0", 20)
+        await asyncio.sleep(5)
+        for scheduler in old, first:
+            fleet.networks[scheduler].partition()
+        old.stop()
+        await asyncio.sleep(45)
+        fleet.add(await fleet.join(jobs=0), "job-0", 20)
+        await asyncio.sleep(40)
+    assert fleet.dues() == [20, 40, 60, 80]
+
+
+@from_midnight
 async def test_a_job_may_remove_itself() -> None:
     scheduler = Scheduler(MemoryStore(), "shop")
 
