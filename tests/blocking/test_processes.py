@@ -198,6 +198,28 @@ async def test_forked_child_can_start_an_inherited_scheduler(server: Server) -> 
     await run(server, script)
 
 
+async def test_background_thread_imports_nothing_after_start_so_a_fork_cannot_deadlock(server: Server) -> None:
+    script = """
+        import asyncio
+        from aioelect.stores import RedisStore
+        from redis.asyncio import Redis
+
+        class SlowStore(RedisStore):
+            async def acquire(self, *args, **options):
+                await asyncio.to_thread(started.wait)
+                return await super().acquire(*args, **options)
+
+        started, ran = threading.Event(), threading.Event()
+        with Scheduler(SlowStore(Redis.from_url(url)), "shop") as scheduler:
+            modules = set(sys.modules)
+            started.set()
+            scheduler.add(ran.set, 0.1, name="work")
+            ran.wait()
+            assert not sys.modules.keys() - modules, sys.modules.keys() - modules
+    """
+    await run(server, script)
+
+
 async def test_process_exit_stops_a_running_elector(server: Server) -> None:
     script = """
         elector = Elector(url, "jobs", ttl=600)
