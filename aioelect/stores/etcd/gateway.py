@@ -12,7 +12,8 @@ from aioelect.stores.etcd.errors import translated
 from aioelect.stores.etcd.member import Member
 from aioelect.stores.etcd.wire import Json, below, one
 
-_RENEWALS = 32  # The maximum number of renewals in flight. The core limits all other requests.
+# The maximum number of renewals in flight. `EtcdStore.max_in_flight` limits all other requests.
+_RENEWALS = 32
 _SILENT_AFTER = 1 / 4  # A member is considered unresponsive after this fraction of a request's timeout.
 _PROBE_TIMEOUT = 20.0
 
@@ -76,7 +77,8 @@ class Gateway:
     async def renewal_slot(self, deadline: float) -> AsyncIterator[None]:
         """Limit the renewals in flight, so that thousands of locks don't open thousands of connections.
 
-        A renewal that gets no reply frees its slot early. Otherwise, renewals on dead connections would block retries.
+        A renewal stops counting towards the limit if it has had no reply for a quarter of its remaining time.
+        Otherwise, renewals that hang on dead connections would block their own retries.
         """
         with translated():
             async with asyncio.timeout(deadline - clock.now()):

@@ -1,6 +1,6 @@
 """Locks that work like etcd's `concurrency.Mutex`.
 
-Each claim creates a key that is attached to its own lease. The claim with the oldest key holds the lock.
+Each holder or waiter creates a key that is attached to its own etcd lease. The owner of the oldest key holds the lock.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ class Locks:
         lease = self._leases.get(claim)
         if lease is None:
             return False
-        # If this attempt fails, retries still need the lease, so keep it until it must have expired.
+        # If this release fails, its retries still need the lease, so forget it only when it has certainly expired.
         forget = asyncio.get_running_loop().call_later(claim.ttl + timeout, self._leases.pop, claim, None)
         held = await lease.release([self._folder(claim.name)], keep, clock.now() + timeout)
         self._leases.pop(claim, None)
@@ -83,13 +83,17 @@ class Locks:
         return self._keyspace.path("locks", name)
 
     def _enter(self, claim: Claim, lease: Lease, *, queue: bool) -> list[Json]:
-        """Return the transaction for one attempt. It creates or updates the claim's key, and then reads the queue."""
+        """Return the transaction for one attempt to acquire the lock.
+
+        It writes the caller's key if necessary, and then reads all keys of the lock, which form the queue.
+        """
         folder = self._folder(claim.name)
         key, all_keys = lease.key(folder), wire.below(folder)
         hold = wire.put(key, describe(claim, holding=True), lease.id)
         promote = None
         if place := self._places.get((claim.name, claim.waiter)):
-            # A waiter holds the lock as soon as its key is the oldest. This write only records the time, once.
+            # A waiter holds the lock as soon as its key is the oldest, without any write. This write only adds the time
+            # of the acquisition to the key's value, and its conditions ensure that this happens only once.
             reached_front = wire.modified_at(key, place.revision), wire.none_older_than(all_keys, place.revision)
             promote = wire.when(reached_front, hold)
         join = wire.put(key, describe(claim, holding=False), lease.id)

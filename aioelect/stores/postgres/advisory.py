@@ -1,4 +1,7 @@
-"""A store that uses PostgreSQL's advisory locks. Each term has its own session, and ends when the session ends."""
+"""A store that uses PostgreSQL's advisory locks.
+
+Each held lock has its own database session (connection), and is released when that session ends.
+"""
 
 import asyncio
 import hashlib
@@ -21,7 +24,8 @@ from aioelect.stores.postgres.pool import Pool
 
 _CHANNEL = "aioelect.advisory"
 _WANTED = "aioelect.wanted"
-_REACQUIRE_DELAY = 0.25  # Seconds that a process waits after a release, so that other waiters can acquire the lock.
+# After releasing a lock that has waiters, a process waits this many seconds before it tries to acquire the lock again.
+_REACQUIRE_DELAY = 0.25
 
 # If $2 is true, this query also notifies the holder that another instance is waiting. The second notification is for
 # holders that run version 0.2, which listen on one channel per key.
@@ -150,7 +154,8 @@ class AdvisoryStore:
     async def _try_lock(self, claim: Claim, timeout: float) -> Granted | Held:
         with ExitStack() as stack:
             database = stack.enter_context(self._databases.use())
-            # Leave time for the reply. Otherwise a slow server would cost a new connection on every attempt.
+            # Stop waiting for a connection early enough to leave time for the query. A query that times out closes its
+            # connection, so on a slow server, every attempt would otherwise have to open a new one.
             async with asyncio.timeout(max(timeout - 2 * database.pool.latency, timeout / 4)):
                 connection = await database.unused_sessions.detach(timeout)
             stack.callback(connection.terminate)  # This also releases the lock if the reply was lost.
@@ -196,7 +201,10 @@ class _AdvisoryDatabase(Database):
 
 
 class _Session:
-    """The connection that holds one lock. Advisory locks never expire, so this class closes it when the ttl ends."""
+    """The connection that holds one lock.
+
+    Advisory locks never expire, so this class closes the connection if the lock isn't renewed within its ttl.
+    """
 
     def __init__(self, database: Database, connection: asyncpg.Connection, claim: Claim, key: int) -> None:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -222,8 +230,9 @@ class _Session:
         with translated(self._claim.name):
             async with asyncio.timeout(timeout):
                 while self._busy.locked():
-                    # If the earlier renewal succeeds, the caller cancels this renewal, so pause to let that happen.
-                    # An unnecessary request would delay the next renewal, which has to use the same connection.
+                    # An earlier renewal is still using the connection. If it succeeds, the caller cancels this renewal,
+                    # so wait for it and then pause briefly. An unnecessary request would delay the next renewal, which
+                    # has to use the same connection.
                     async with self._busy:
                         pass
                     await asyncio.sleep(timeout / 100)

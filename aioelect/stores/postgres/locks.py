@@ -1,4 +1,4 @@
-"""Acquires, renews and releases the rows of locks and semaphores."""
+"""Acquires, renews and releases locks and semaphore permits, each of which is a row in the `locks` table."""
 
 import hashlib
 from collections.abc import Iterator
@@ -15,7 +15,11 @@ _RELEASE = "SELECT {schema}.release_any($1, $2, $3, $4, $5, $6, $7)"
 
 
 class Locks:
-    """Implements `Locking` for one claim on a semaphore or, if `permits` is 0, for all plain locks and elections."""
+    """Acquires, renews, releases and watches locks or semaphore permits.
+
+    If `permits` is 0, one object serves all locks and elections of a store. Otherwise, the object serves a single
+    acquisition of a semaphore of that size, and remembers which permit was granted.
+    """
 
     def __init__(self, schema: Schema, permits: int = 0) -> None:
         self._schema = schema
@@ -25,7 +29,8 @@ class Locks:
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         schema = self._schema
         with schema.connections.use() as connections:
-            connections.renewals.pool.warm_up()  # On a slow server, the first renewal would have no time to connect.
+            # Open the connection for renewals now. On a slow server, the first renewal would have no time to connect.
+            connections.renewals.pool.warm_up()
         term = _digest(claim), claim.ttl, claim.identity, claim.metadata, claim.announce
         args = claim.name, self._permits, *term, claim.waiter, queue, schema.highest_token, timeout
         [(token, permit, holder, remaining)] = await schema.fetch(
@@ -68,5 +73,5 @@ class Locks:
 
 
 def _digest(claim: Claim) -> bytes:
-    """Return a hash of the owner value. The value itself is never sent, because the server may log query parameters."""
+    """Return a hash of the secret `claim.owner`, which is never sent because the server may log query parameters."""
     return hashlib.sha256(claim.owner.encode()).digest()

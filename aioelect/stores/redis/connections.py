@@ -1,4 +1,4 @@
-"""One interface for commands and Pub/Sub, for standalone, Sentinel and Cluster clients, in any event loop."""
+"""Sends commands and receives Pub/Sub messages in the same way for standalone, Sentinel and Cluster clients."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +19,10 @@ from aioelect.stores.redis.sentinel import SentinelRouter, Service
 
 
 class Connections:
-    """aioelect's own connections to a client's servers. They are opened on first use, and closed when they are idle."""
+    """The connections that aioelect opens to a client's servers, separately from the client's own pool.
+
+    Each event loop has its own connections. They are opened on first use, and closed when they are idle.
+    """
 
     def __init__(self, client: Redis | RedisCluster) -> None:
         connector, make_router = _topology(client)
@@ -66,7 +69,7 @@ class Connections:
 
     @contextmanager
     def watch(self, channel: str, hint: Hint, waiter: str | None = None) -> Iterator[None]:
-        """Call `hint` for the messages of a channel, as `Store.watch` specifies."""
+        """Call `hint` when a message arrives on the channel, or may have been missed. `Store.watch` has the rules."""
         with self._open.use() as router, router.subscription.watch(channel, hint, waiter):
             yield
 
@@ -76,7 +79,10 @@ class Connections:
         return router is not None and router.subscription.is_live(channel)
 
     def expect_message(self, channel: str) -> None:
-        """Check the subscription to a channel, because the caller has seen a change that should have been published."""
+        """Check that the subscription to a channel still works.
+
+        Call this after seeing a change that should have been published on the channel.
+        """
         if router := self._open.peek():
             router.subscription.expect_message(channel)
 

@@ -16,7 +16,8 @@ Address = tuple[str, int]
 
 CONNECT_TIMEOUT = 30.0  # generous, since TCP, TLS, AUTH, CLIENT SETNAME and SELECT each take a round trip
 
-# Prefixes of the options that tie a connection to its pool, or that are left at their defaults.
+# Client options whose names begin like this are not copied. Either they would tie the new connection to the client's
+# pool, or aioelect doesn't want the user's value.
 _NOT_COPIED = (
     "connection_",
     "event_dispatcher",
@@ -38,7 +39,10 @@ _KEEPALIVE_OPTIONS = {vars(socket)[name]: value for name, value in _KEEPALIVE.it
 
 
 class Connector:
-    """Creates connections with the options of a pool or a cluster client, to which it keeps only a weak reference."""
+    """Creates connections with the same options as the user's connection pool or cluster client.
+
+    It keeps only a weak reference to that pool or client.
+    """
 
     def __init__(self, source: ConnectionPool | RedisCluster) -> None:
         theirs: dict[str, Any] = source.connection_kwargs

@@ -15,7 +15,8 @@ Checks = Callable[[Info], Iterable[Finding]]
 async def diagnose(connections: Connections, prefix: str, checks: Checks, *, timeout: float) -> list[Finding]:
     """Check the user's permissions, and apply `checks` to the INFO of each master."""
     key = f"{prefix}:doctor"
-    # Only this request may raise. Some proxies close the connection on PUBLISH or INFO, although locks work.
+    # A failure of this GET raises an error, whereas a failure of PUBLISH or INFO is only reported as a finding. Some
+    # proxies close the connection on those two commands, although locks work.
     (reply,) = await connections.execute(key, ("GET", key), timeout=timeout)
     checked(reply, key)
 
@@ -35,20 +36,26 @@ def labelled(address: str, findings: Iterable[Finding]) -> list[Finding]:
 
 
 def master_checks(info: Info) -> Iterator[Finding]:
-    """Check a server that stores locks on its own: a standalone server, or a master under Sentinel or in a cluster."""
+    """Check a server that is not part of a quorum: a standalone server, or a Sentinel or Cluster master."""
     yield _eviction(info)
     yield _disk_failure(info) or _append_only(info)
     yield _wrong_role(info) or _replicas(info)
 
 
 def quorum_checks(info: Info) -> Iterator[Finding]:
-    """Check a node of a quorum. It needs neither persistence nor replicas, since the quorum tolerates its data loss."""
+    """Check one server of a `QuorumStore`.
+
+    The server needs neither persistence nor replicas, because the quorum stays safe if a server loses its data.
+    """
     yield _eviction(info)
     yield from filter(None, (_disk_failure(info), _wrong_role(info)))
 
 
 async def _check_publish(connections: Connections, prefix: str, timeout: float) -> Finding:
-    """Check the permission to publish. A trial lock can't reveal that it is missing, because locks work without it."""
+    """Check that the user may publish notifications.
+
+    Acquiring a test lock wouldn't reveal that this permission is missing, because locks work without it.
+    """
     channel = f"{prefix}:doctor"
     try:
         (reply,) = await connections.execute(channel, ("PUBLISH", channel, ""), timeout=timeout)

@@ -19,7 +19,7 @@ _HEAD_START = 0.25  # the delay before the second server is queried; it doubles 
 
 
 class Lookup:
-    """A search for the masters that is shared by all requests.
+    """Runs the search for the current masters in the background, so that all requests can share one search.
 
     The search continues when a request times out, so that the request's retry can use the result.
 
@@ -58,7 +58,7 @@ class Lookup:
         try:
             async with asyncio.timeout(_TIMEOUT):
                 await self._search()
-        except Exception as error:  # noqa: BLE001 - raised by the requests that find no server
+        except Exception as error:  # noqa: BLE001 - saved, and raised by requests that have no server to use
             self.failure = failure_of(error)
         else:
             self.failure = None

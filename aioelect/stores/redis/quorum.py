@@ -1,10 +1,14 @@
 """Locks on a majority of independent Redis servers.
 
-Any two majorities have a node in common. Therefore two claims can't both win a majority, and every majority includes a
-node that knows the last token. A node that may have lost locks abstains from voting until those locks have expired.
+Each server is called a node. A node votes for an instance by granting it the lock, and the instance that wins the votes
+of a majority holds the lock.
 
-Redlock subtracts the duration of the vote from the ttl. No code for that is needed here, because the core measures
-every term from the time when its request was sent.
+Any two majorities have a node in common. Therefore two instances can't both win a majority, and every majority includes
+a node that knows the last fencing token. A node that may have lost locks, for example in a restart, doesn't vote until
+those locks would have expired.
+
+Redlock subtracts the time spent on voting from the ttl. No code for that is needed here, because `aioelect._core`
+always counts the ttl from the moment when the request was sent.
 """
 
 import asyncio
@@ -28,11 +32,17 @@ from aioelect.stores.redis.voter import No, Voter, Yes
 
 T = TypeVar("T")
 
-_SPLIT_BACKOFF = 0.005  # the initial backoff after a split vote; the time spent on earlier rounds is added to it
-_UNCONFIRMED_RETRY = 0.2  # an unconfirmed vote is withdrawn without a notification, so waiters retry after this time
-_WITHDRAWAL_TIMEOUT = 10.0  # this can be long, because withdrawals run in the background
-# A burst proceeds at the speed of the majority, so requests would accumulate on a slower node and delay its renewals.
-_MAX_LAG = 500  # how many more pending requests a node may have than the majority
+# The longest pause, in seconds, before voting again when no instance has won a majority. The time that was spent on
+# earlier rounds is added to it.
+_SPLIT_BACKOFF = 0.005
+# An instance that fails to win a majority releases the lock on each node without notifying the waiters. A waiter
+# therefore retries after this many seconds if the holder on some node isn't known to have won a majority.
+_UNCONFIRMED_RETRY = 0.2
+# The timeout for releasing the lock on a node after a lost round. It can be long, because this runs in the background.
+_WITHDRAWAL_TIMEOUT = 10.0
+# A node is skipped if it has this many more pending requests than the majority. Callers wait only for a majority, so
+# during a burst, requests would otherwise accumulate on a slower node and delay its renewals.
+_MAX_LAG = 500
 
 
 class QuorumStore:
@@ -46,7 +56,7 @@ class QuorumStore:
         clients: one `redis.asyncio.Redis` for each server. The number of servers must be odd, and at least 3.
         prefix: the prefix of all keys and channels.
         longest_ttl: the longest ttl of any of your locks, in seconds or as a timedelta. Use the same value in every
-            instance. A server that is new, was restarted or has lost its data doesn't vote for this long.
+            instance. A server that is new, was restarted or has lost its data grants no locks for this long.
 
     Raises:
         ConfigurationError: If an argument is invalid.
@@ -64,7 +74,8 @@ class QuorumStore:
         if len(addresses) < 3 or len(addresses) % 2 == 0 or len(set(addresses)) < len(addresses):
             raise validation.invalid_argument("clients", addresses, "3, 5 or another odd number of different servers")
         self._majority = len(addresses) // 2 + 1
-        # Rounds are numbered, so that a delayed withdrawal can't remove a vote that a later round has counted.
+        # Each round of requests to the nodes has a number. A node ignores a delayed release from an earlier round,
+        # which could otherwise remove a lock that a later round relies on.
         self._rounds = itertools.count(1)
         self._highest_token = 0
         self._releases: set[asyncio.Task[object]] = set()
@@ -73,7 +84,7 @@ class QuorumStore:
         return f"<QuorumStore {', '.join(voter.address for voter in self._voters)}>"
 
     async def commission(self, *, timeout: float = 5.0) -> None:
-        """Let the servers of a new quorum vote immediately, instead of after `longest_ttl`.
+        """Let the servers of a new quorum grant locks immediately, instead of after `longest_ttl`.
 
         Never call this on a quorum that is in use, because two instances could then acquire the same lock. If the call
         fails or is cancelled, it may have taken effect on some of the servers.
@@ -152,7 +163,10 @@ class QuorumStore:
         await asyncio.gather(*(voter.aclose() for voter in self._voters))
 
     async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
-        """Run one round of voting, and withdraw the votes unless the claim wins. Return None if no winner is known."""
+        """Ask every node for the lock once. Unless a majority grants it, release it again on the nodes that did.
+
+        Return None if no instance is known to have won a majority. The caller should then try another round.
+        """
         round_, timeout = next(self._rounds), deadline - clock.now()
         requests = self._send(
             lambda voter: voter.vote(
@@ -180,7 +194,10 @@ class QuorumStore:
         return None
 
     def _max_backlog(self) -> int:
-        """Return the backlog above which a node is excluded from a vote. Only a minority of the nodes can exceed it."""
+        """Return how many pending requests a node may have before acquisitions skip it.
+
+        The limit is relative to the other nodes, so only a minority of the nodes can exceed it.
+        """
         return sorted(voter.backlog for voter in self._voters)[self._majority - 1] + _MAX_LAG
 
     def _finish_before_closing(self, release: asyncio.Task[object]) -> None:

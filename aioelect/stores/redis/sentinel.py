@@ -16,7 +16,8 @@ from aioelect.stores.redis.lookup import Lookup, first_response
 from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.router import Router
 
-_LOOKUP_WAIT = 1.0  # if a master is already known, requests don't wait for a lookup that is older than this
+# If a master is already known, requests wait for a lookup only until it has been running for this many seconds.
+_LOOKUP_WAIT = 1.0
 
 
 @dataclass(slots=True)
@@ -35,8 +36,8 @@ class Service:
 class SentinelRouter(Router):
     """Looks up the master before each request, but at most ten times per second.
 
-    A lookup only after an error would not be enough, because the old master keeps granting and renewing locks for
-    several seconds after a failover.
+    Looking up the master only after an error would not be enough, because the old master keeps granting and renewing
+    locks for several seconds after a failover.
     """
 
     def __init__(self, connector: Connector, service: Service) -> None:
@@ -52,7 +53,8 @@ class SentinelRouter(Router):
     async def execute(self, key: str, commands: Sequence[Command], timeout: float) -> list[object]:
         """Send commands to the master."""
         deadline = clock.now() + timeout
-        # With a known master, the lookup uses at most a third of the timeout, unless the event loop was blocked.
+        # If a master is already known, the lookup may use only a third of the timeout. The commands always get the
+        # other two thirds, even if a blocked event loop has made the lookup take longer.
         minimum = 0.0 if self._master is None else timeout * 2 / 3
         (master,) = await self.masters(timeout)
         return await self.pipeline(master).send(commands, max(deadline - clock.now(), minimum))
@@ -96,7 +98,10 @@ class SentinelRouter(Router):
 
 
 async def _check_credentials(sentinel: Redis) -> None:
-    """Raise the authentication error that `discover_master()` would hide."""
+    """Raise an error if the sentinel rejects the credentials.
+
+    `discover_master()` hides that error, and reports only that it found no master.
+    """
     try:
         await sentinel.execute_command("PING")  # type: ignore[no-untyped-call,unused-ignore]
     except AuthenticationError as error:

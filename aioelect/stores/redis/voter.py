@@ -22,13 +22,18 @@ from aioelect.stores.redis.store import RedisStore
 
 T = TypeVar("T")
 
-# The caller doesn't wait for a slow node. If a vote had to be resent after NOSCRIPT, the release could arrive first.
+# The script that acquires a lock is always sent in full. With EVALSHA, it might have to be resent after a NOSCRIPT
+# error. The caller doesn't wait for a slow node, so its release could then arrive before the acquisition.
 _VOTE = Script("quorum_vote", by_source=True)
 _CONFIRM = Script("quorum_confirm")
 _RELEASE = Script("quorum_release")
 
-_BALLOT_MS = 60_000  # how long the highest token is kept after its lock has ended and the clock has passed the token
-_PAUSE_MS = 300  # the head start that other processes get after a release; it is longer than their polling interval
+# A node remembers a lock's highest token for this long after the lock would have expired. If the token is ahead of the
+# node's clock, the difference is added.
+_BALLOT_MS = 60_000
+# After releasing a lock that has waiters, a process waits this long before it can acquire the lock again. This is
+# longer than the polling interval, so the waiters can go first.
+_PAUSE_MS = 300
 _WARN_EVERY = 60.0
 
 
@@ -39,7 +44,11 @@ class Yes(NamedTuple):
 
 
 class No(NamedTuple):
-    """Another claim has the node's vote. Unless that claim is `confirmed`, it may withdraw without a notification."""
+    """The node has not granted the lock, usually because it has granted it to another instance.
+
+    `confirmed` means that the other instance has won a majority. Otherwise, that instance may release the lock on this
+    node without notifying the waiters.
+    """
 
     remaining: float
     identity: str | None
@@ -61,7 +70,8 @@ class Voter:
         self._longest_ttl = milliseconds(longest_ttl)
         self._id = secrets.token_hex(8)
         self._quiet_until = 0.0
-        self._skipped: set[str] = set()  # the owner values of the claims whose vote was not sent to this node
+        # The `Claim.owner` of each acquisition that skipped this node because it had too many pending requests.
+        self._skipped: set[str] = set()
 
     @property
     def backlog(self) -> int:
@@ -73,8 +83,8 @@ class Voter:
     ) -> Yes | No:
         """Acquire the lock on this node if it is free.
 
-        If the node has more than `max_backlog` pending requests, neither the vote nor the claim's later requests are
-        sent to it.
+        If the node has more than `max_backlog` pending requests, skip it and raise `StoreUnavailable`. The renewals and
+        the release that follow this acquisition skip the node too, until it has caught up.
         """
         if (backlog := self.backlog) > max_backlog:
             self._skipped.add(claim.owner)
@@ -97,26 +107,32 @@ class Voter:
         raise unexpected(reply, keys[0])
 
     async def confirm(self, claim: Claim, round_: int, token: int, *, timeout: float) -> bool:
-        """Record the token that the majority chose. Return False if the claim doesn't hold the lock on this node."""
+        """Tell the node that the caller has won a majority, and record the fencing token that was chosen.
+
+        Return False if the caller doesn't hold the lock on this node.
+        """
         return await self._run(_CONFIRM, claim, (*_hold_args(claim, round_), token, self._channel(claim)), timeout)
 
     async def renew(self, claim: Claim, round_: int, *, timeout: float) -> bool:
-        """Renew the lock. Return False if the claim doesn't hold it on this node."""
+        """Renew the lock. Return False if the caller doesn't hold it on this node."""
         return await self._run(_CONFIRM, claim, _hold_args(claim, round_), timeout)
 
     async def release(self, claim: Claim, round_: int, *, again: bool, keep: float, timeout: float) -> bool:
-        """Release the vote that the claim has won in this round or an earlier round."""
+        """Release the lock on this node, unless the caller has acquired or renewed it in a round after `round_`."""
         pause = self._process(), 0 if again else _PAUSE_MS
         args = lock_value(claim), round_, milliseconds(keep), self._channel(claim), *pause
         return await self._run(_RELEASE, claim, args, timeout)
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        """Return the holder of the lock on this node. An unconfirmed vote doesn't count."""
+        """Return the holder of the lock on this node.
+
+        Return None if the lock is free, or if `confirm()` has not yet recorded that its holder won a majority.
+        """
         holder = await self._store.holder(name, timeout=timeout)
         return holder if holder and holder.token else None
 
     async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
-        """Release the lock on this node if it was confirmed with this token."""
+        """Release the lock on this node if its holder has this fencing token."""
         return await self._store.force_release(name, token, timeout=timeout)
 
     async def diagnose(self, *, timeout: float) -> list[Finding]:
@@ -131,7 +147,7 @@ class Voter:
         return self._store.watch(name, hint, waiter=waiter)
 
     async def commission(self, *, timeout: float) -> None:
-        """Record that this node has never lost a lock, so that it votes immediately."""
+        """Record that this node has never lost any data, so that it grants locks without the usual initial delay."""
         (info,) = await self._connections.execute(self._register, ("INFO", "server"), timeout=timeout)
         if not (isinstance(info, bytes) and (run_id := re.search(rb"run_id:(\w+)", info))):
             raise unexpected(info, self._register)
