@@ -51,14 +51,14 @@ class Term(Protocol):
     def stopping(self) -> bool:
         """True once you should start no new work, because a stop was requested or the term is no longer valid.
 
-        In a thread of `to_thread()`, it is also true once that call has been cancelled.
+        Inside a function that `to_thread()` runs, it also becomes true when the `to_thread()` call is cancelled.
         """
 
     def remaining(self) -> float:
         """Return the seconds until the deadline, which each renewal extends. Return 0.0 if the term is not valid."""
 
     def check(self) -> None:
-        """Raise an error if the term is no longer valid. Call this before a write that can't be fenced.
+        """Raise an error if the term is no longer valid. Call this before a write that can't check a fencing token.
 
         Raises:
             LeaseLost: the lock is lost, or its deadline has passed.
@@ -83,8 +83,8 @@ class Term(Protocol):
         background. If the release fails, the lock is left to expire. If the caller is cancelled, the cancellation is
         raised only after that wait.
 
-        Don't call this in a task that the term's work is waiting for, such as a child in its `TaskGroup`, because that
-        would deadlock.
+        Don't call this from a task that the code under the lock is waiting for, such as a child in its `TaskGroup`. The
+        release and that code would wait for each other forever.
 
         Returns:
             False if the lock had been lost, or if this is a forked child, which holds none of its parent's locks.
@@ -98,8 +98,9 @@ class Term(Protocol):
     def resign(self) -> None:
         """Request the end of this term, and return immediately.
 
-        An elector's work has `shutdown_timeout` to finish, and the elector campaigns again after ttl/3 or 5 s,
-        whichever is shorter. The `async with` block of a lock is cancelled immediately, and exits without an exception.
+        For an elector, the work has `shutdown_timeout` to finish. The elector then waits for ttl/3 or 5 s, whichever is
+        shorter, before it tries to become the leader again. For a lock, the `async with` block is cancelled
+        immediately, and exits without an exception.
         """
 
     def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
@@ -133,8 +134,8 @@ class Term(Protocol):
             interval: the time between iterations, in seconds or as a timedelta. It must be at least 1 ms.
             jitter: the maximum random delay of each iteration. It must not exceed `interval`.
             immediately: whether the first iteration starts immediately, or after one interval.
-            missed: whether iterations that became due while your code was running are skipped, or are run one after
-                another.
+            missed: what to do with iterations that became due while your code was running. "skip" combines them into
+                one iteration, and "catch_up" runs them all, one after another.
 
         Raises:
             ConfigurationError: an argument is invalid.

@@ -1,4 +1,4 @@
-"""Semaphores on any store. Each permit is a separate lock, and a claim acquires the first free one."""
+"""Semaphores on any store. Each permit is a separate lock, and acquiring the semaphore acquires any free one."""
 
 import asyncio
 from collections.abc import Iterator
@@ -15,7 +15,10 @@ def permit_name(name: str, permit: int) -> str:
 
 
 def any_permit(store: Store, permits: int) -> Locking:
-    """Return the operations for one claim on a semaphore."""
+    """Return an object that acquires any free permit of a semaphore, and then renews and releases that permit.
+
+    The object remembers which permit was granted, so each acquisition needs its own.
+    """
     return store.any_permit(permits) if isinstance(store, PermitStore) else _EachPermit(store, permits)
 
 
@@ -42,7 +45,8 @@ class _EachPermit:
                     self._queued.add(permit)
                 if answer.abandoned:
                     abandoned.append(answer.remaining)
-                elif self._retry_at[permit] == retry_at:  # otherwise a hint arrived during the request
+                # If the value has changed, a notification arrived during the request, so the permit may be free by now.
+                elif self._retry_at[permit] == retry_at:
                     self._retry_at[permit] = clock.now() + min(answer.remaining, claim.ttl)
             self._tried += 1
         if abandoned:
@@ -78,7 +82,8 @@ class _EachPermit:
 
     async def _leave_other_queues(self, claim: Claim, timeout: float) -> None:
         others = [_for_permit(claim, permit) for permit in self._queued - {self._permit(claim)}]
-        # Errors are ignored, because a leftover queue entry only delays the next waiter by one reservation.
+        # Errors are ignored. A leftover queue entry only delays the next waiter, because the store reserves the permit
+        # for us for a short time.
         await asyncio.gather(*(self._store.release(other, timeout=timeout) for other in others), return_exceptions=True)
         self._queued.clear()
 

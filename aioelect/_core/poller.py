@@ -1,4 +1,4 @@
-"""`Poller`: a loop that reads from the store, and then sleeps until a hint or a timer wakes it."""
+"""`Poller`: a loop that reads from the store, and then sleeps until a notification or a timer wakes it."""
 
 from collections.abc import Awaitable, Callable
 
@@ -8,13 +8,18 @@ from aioelect._util.tasks import Alarm
 from aioelect.errors import StoreError
 
 Step = Callable[[], Awaitable[float]]
-"""Reads from the store, acts on the result, and returns the seconds until it should be called again."""
+"""The function that a `Poller` calls. It reads from the store, and returns the seconds until its next call."""
 
-_GRACE = 1.0  # seconds after which a step is cancelled again, in case a driver swallowed the cancellation
+# Seconds after which `stop()` cancels the polling task again, in case a database driver swallowed the cancellation.
+_GRACE = 1.0
 
 
 class Poller:
-    """Calls a step immediately, and then whenever it is due or woken. It backs off after a store error."""
+    """Calls a function repeatedly. Each call returns the number of seconds until the next call.
+
+    The first call is immediate, and `wake()` brings the next call forward. If the function raises a store error, it is
+    called again after a backoff.
+    """
 
     def __init__(self, retry: Retry) -> None:
         self.retry = retry
@@ -23,21 +28,21 @@ class Poller:
         self._alarm.wake_within(0)
 
     def wake(self, within: float = 0.0) -> None:
-        """Call the step within this many seconds. Pass this method to the store as the hint of a watch."""
+        """Make the next call within this many seconds. This method can be the callback of a store's `watch()`."""
         self._alarm.wake_within(within)
 
     def stop(self) -> None:
-        """Make `run()` return, and cancel the step if it is running."""
+        """Make `run()` return, and cancel the call that is in progress, if any."""
         self._interrupter.stop()
 
     async def run(self, step: Step) -> None:
-        """Poll until `stop()`."""
+        """Call `step` repeatedly until `stop()` is called."""
         with self._interrupter.interruptible():
             while not self._interrupter.stopped:
                 await self.poll(step)
 
     async def poll(self, step: Step) -> None:
-        """Sleep until the step is due, and call it once."""
+        """Sleep until the next call is due, and then call `step` once."""
         await self._alarm.sleep()
         try:
             self.wake(await step())

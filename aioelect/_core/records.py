@@ -1,4 +1,4 @@
-"""Reading and changing the records of a store."""
+"""Reading and changing records: the named strings in which a store keeps shared state, such as that of a job."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -17,7 +17,7 @@ def record_store(store: Store, feature: str) -> RecordStore:
 
 
 class Records:
-    """The records of a store, with admission control and timeouts."""
+    """Reads and writes a store's records, applying the limit on requests in flight and the request timeout."""
 
     def __init__(self, settings: Settings, feature: str) -> None:
         self._settings = settings
@@ -42,5 +42,5 @@ class Records:
                 return new
 
     def watch(self, name: str, hint: Hint) -> AbstractContextManager[object]:
-        """Call `hint` when a record may have changed."""
+        """Return a context manager that calls `hint` whenever the record may have changed."""
         return self._store.watch_record(name, hint)

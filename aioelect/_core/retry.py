@@ -14,8 +14,9 @@ from aioelect.events import Request, RequestFailed
 class Retry:
     """Counts and reports the failures of a request that is retried.
 
-    `StoreRejected` is not retried, unless the caller is `persistent` and has `reached` the store before. In that case
-    the configuration was correct earlier, so the cause is a change on the server that may be reverted.
+    `StoreRejected` usually means a wrong configuration, so it is not retried. The exception is a long-running caller
+    (`persistent`) for which an earlier request has succeeded (`reached`). Its configuration was correct then, so the
+    cause is a change on the server that may be reverted.
     """
 
     __slots__ = ("_persistent", "_reached", "_request", "_settings", "error", "failing_since", "failures")

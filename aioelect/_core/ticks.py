@@ -8,7 +8,10 @@ from aioelect._util import clock, validation
 
 
 class Ticks(AsyncIterator[None]):
-    """Yields at a fixed rate. It is not a generator, so cancelling the wait for a tick doesn't end the iteration."""
+    """An async iterator that yields at a fixed rate.
+
+    It is a class because an async generator would end if the wait for its next value were cancelled.
+    """
 
     def __init__(
         self,

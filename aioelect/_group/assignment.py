@@ -1,7 +1,7 @@
 """Assigns partitions to the members of a group. This module does no I/O.
 
 The assignment is only a plan. Each partition's lock is what prevents two consumers from running at the same time. The
-roster contains these fields:
+plan is stored in the roster, which is the record that lists the group's members, in these fields:
 
     count       for each member, the number of partitions that it is configured with
     partitions  for each member, the partitions that are assigned to it
@@ -16,7 +16,8 @@ from aioelect._group.roster import Roster
 def balance(roster: Roster) -> None:
     """Distribute the partitions evenly, moving as few as possible.
 
-    If there is a proven member, the members on probation keep their partitions but receive no new ones.
+    Members on probation, which have usually just started, keep their partitions but receive no new ones. If all members
+    are on probation, this restriction doesn't apply.
     """
     members = roster.members
     if not members:
@@ -38,7 +39,14 @@ def balance(roster: Roster) -> None:
 
 
 def decline(roster: Roster, key: str, *, still: Collection[int], again: Collection[int]) -> None:
-    """Update a member's declined partitions: keep those in `still`, and move it to the end for those in `again`."""
+    """Update the roster's lists of the members on which each partition is failing.
+
+    Args:
+        roster: the roster to modify.
+        key: the ID of the member whose entries are updated.
+        still: the partitions for which the member stays listed. It is removed from all other lists.
+        again: the partitions that have just failed on the member. It moves to the end of their lists.
+    """
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     for number in again:
         declined[str(number)] = [*(other for other in declined.get(str(number), ()) if other != key), key]
@@ -50,7 +58,7 @@ def decline(roster: Roster, key: str, *, still: Collection[int], again: Collecti
 
 
 def partitions_of(roster: Roster, key: str) -> set[int]:
-    """Return the partitions that a member should serve, including those that it takes over from failing members."""
+    """Return the partitions that the member `key` should consume, including those that fail on other members."""
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     failing = set[str]().union(*declined.values())
 
@@ -68,5 +76,5 @@ def partitions_of(roster: Roster, key: str) -> set[int]:
 
 
 def _eligible(roster: Roster) -> list[str]:
-    """Return the members that may be given more partitions."""
+    """Return the members that may be given more partitions: those past their probation, or else all members."""
     return [key for key, member in roster.members.items() if member.proven] or list(roster.members)

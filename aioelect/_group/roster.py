@@ -12,9 +12,10 @@ class Member:
 
     Attributes:
         slot: the number of the lock that the member holds to prove that it is alive.
-        proven: whether the member has completed its probation. Until then, it takes no work away from proven members.
+        proven: whether the member has completed its probation, which is the first 1.1 ttl after it has joined. Until
+            then, it takes no work away from members that have.
         data: the fields that `Partitions` or the scheduler store about the member, and any fields that were written by
-            a later version.
+            a later version of aioelect.
     """
 
     identity: str
@@ -25,7 +26,7 @@ class Member:
 
 @dataclass(slots=True)
 class Roster:
-    """The members of a group by their random IDs. `data` holds additional fields, as it does in `Member`."""
+    """The members of a group, keyed by their random IDs. `data` holds additional fields about the whole group."""
 
     members: dict[str, Member] = field(default_factory=dict)
     data: dict[str, Any] = field(default_factory=dict)
@@ -52,10 +53,12 @@ class Roster:
         return json.dumps(self.data | {"members": members}, sort_keys=True, separators=(",", ":"))
 
     def successors(self, key: str) -> list[str]:
-        """Return the members that this member monitors: the next in the ring, and more if that one is on probation.
+        """Return the IDs of the members that the member `key` must check for crashes.
 
-        A proven member monitors all members up to the next proven one. Otherwise a crash-looping instance could hide a
-        dead member, because each of its processes appears to be alive for a ttl but monitors nobody.
+        The members form a ring, in the order of their IDs, and each checks the next one. An established (`proven`)
+        member also checks those that follow, up to and including the next established member. Otherwise an instance
+        that keeps crashing could hide the dead member after it: each of its processes appears to be alive for a ttl,
+        but checks nobody.
         """
         watched = []
         for other in sorted(self.members.keys() - {key}, key=lambda other: (other < key, other)):
@@ -65,5 +68,9 @@ class Roster:
         return watched
 
     def rank(self, key: str, item: str) -> tuple[bool, bytes]:
-        """Return a member's rank for an item. Proven members rank highest, and rendezvous hashing breaks ties."""
+        """Return a sort key that says how strongly the member `key` is preferred for a job or partition, `item`.
+
+        Established (`proven`) members rank above new ones. Ties are broken by a hash of the member and the item
+        (rendezvous hashing), so all instances compute the same order.
+        """
         return self.members[key].proven, hashlib.blake2b(f"{key}:{item}".encode(), digest_size=8).digest()

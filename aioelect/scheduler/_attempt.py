@@ -22,10 +22,11 @@ T = TypeVar("T")
 
 
 class Attempter:
-    """The work of one term of a job's lock.
+    """Makes at most one attempt at a job while the job's lock is held.
 
     Args:
-        may_begin: returns whether the attempt that is due may start. If not, only an earlier crash is recorded.
+        may_begin: returns whether the attempt that is due may start. Even if it returns False, an earlier attempt that
+            has crashed is recorded as such.
     """
 
     def __init__(
@@ -72,7 +73,8 @@ class Attempter:
             if attempt := record.running:
                 if attempt.token == term.granted.token:  # our own write, whose reply was lost
                     return version
-                await term.renew()  # check that it isn't this instance that has lost the lock
+                # The attempt has crashed only if we really hold the lock, so confirm that with the store first.
+                await term.renew()
                 error = LeaseLost(f"{attempt.identity} died or lost the lock during the run", name=term.name)
                 await self._end(attempt, Result("crashed", None, error))
                 continue
@@ -115,7 +117,8 @@ class Attempter:
             try:
                 return await requests()
             except StoreError as error:
-                # A Redis that is out of memory renews locks but rejects records, so retrying would never end.
+                # Give up eventually during a shutdown. A Redis that is out of memory still renews locks but rejects
+                # writes to records, so this loop would otherwise never end.
                 if self._term.overran and self._is_shutting_down():
                     raise
                 await asyncio.sleep(min(self._retry.failed(error), timing.renewal_pause(self._settings.ttl)))

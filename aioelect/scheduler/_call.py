@@ -1,4 +1,4 @@
-"""Calling a job's function as part of a term's work."""
+"""Calling a job's function while the job's lock is held, and classifying the outcome."""
 
 import asyncio
 import inspect

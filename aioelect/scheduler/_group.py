@@ -16,11 +16,13 @@ def group_name(scheduler: str) -> str:
 
 
 class Group:
-    """Tracks the roster, and notifies the other members when this instance gives up a job.
+    """Tracks which instances of the scheduler are alive, and notifies them when this instance gives up a job.
 
     Args:
-        on_members: called when a member has joined, has left or has completed its probation.
-        on_vacancies: called with the jobs that members have given up, or with None if they were too many to list.
+        on_members: called when a member has joined or left, or when its rank has changed because its probation as a new
+            member has ended or restarted.
+        on_vacancies: called with the names of the jobs that members have given up. It is called with None if the names
+            are not known, because too many jobs were given up at once.
     """
 
     def __init__(
@@ -42,18 +44,21 @@ class Group:
         self._announcing: set[str] = set()
 
     async def wait_until_member(self) -> None:
-        """Wait until this instance is in the group. Until then, the other members would undo its claims to jobs."""
+        """Wait until this instance is in the group.
+
+        Before that, the other members would consider it dead, and would remove it from any job that it took on.
+        """
         await self._updated.wait_until(lambda: self.me in self.roster.members and self.membership.has_slot)
 
     def announce_vacancy(self, job: str) -> None:
-        """Notify the standby members that this instance has given up a job, so that one of them can replace it."""
+        """Notify the other members that this instance has given up a job, so that one of them can take its place."""
         self._to_announce.add(job)
         self.membership.refresh()
 
     async def roster_for(self, keys: Iterable[str]) -> Roster:
-        """Return a roster that is recent enough to tell whether these members are alive.
+        """Return a list of the members that is recent enough to tell whether those in `keys` are alive.
 
-        An unknown member may have joined just now, so the roster is read again in that case.
+        If an ID is not in our copy of the list, that member may have just joined, so the list is read again.
         """
         if unknown := set(keys) - self.roster.members.keys() - self._absent:
             current = (await self.membership.read()).members

@@ -1,4 +1,4 @@
-"""`Instance`: one run of a scheduler in this process, with a worker for each job."""
+"""`Instance`: a scheduler in this process from its start to its stop, with a `Worker` for each job."""
 
 import contextvars
 from collections.abc import Collection, Iterable
@@ -20,7 +20,7 @@ _CHECK_INDEX_EVERY = 86400.0
 
 
 class Instance:
-    """Joins the scheduler's group, runs the workers, and keeps their jobs listed in the index."""
+    """Joins the scheduler's group, runs a worker for each job, and keeps the jobs in the store's list of jobs."""
 
     def __init__(self, settings: Settings, jobs: Iterable[Job], *, concurrency: int, state: object) -> None:
         self._settings = settings

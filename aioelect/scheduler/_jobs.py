@@ -10,7 +10,8 @@ from aioelect.errors import ConfigurationError, UsageError
 from aioelect.scheduler._job import Job, Run, takes_run
 from aioelect.scheduler._schedules import Schedule, as_schedule
 
-JobFunction = Callable[[Run[Never]], object] | Callable[[], object]  # `Never` admits a `Run` with any type of state
+# `Run[Never]` makes type checkers accept a function that takes a `Run` with any type of state.
+JobFunction = Callable[[Run[Never]], object] | Callable[[], object]
 F = TypeVar("F", bound=JobFunction)
 
 
@@ -88,7 +89,7 @@ class JobRegistry:
                 first runs at its next scheduled time.
             name: the name under which the job is stored. It must not contain a colon. Default: the function's name, in
                 which case an existing job is not replaced and a duplicate is an error.
-            retries: how often a run is retried if it raises an exception or times out, counted across all instances.
+            retries: how many times a run is retried after an exception or a timeout, counted across all instances.
             retry_pause: the delay before the first retry. It doubles with each further retry, up to 64 times this
                 value.
             timeout: the time after which an attempt is cancelled. A thread can't be cancelled, so it keeps the job's
@@ -97,9 +98,9 @@ class JobRegistry:
                 in order.
             jitter: the maximum delay of each scheduled run. The actual delay is derived from the names of the scheduler
                 and the job, so it is the same for every run and on every instance.
-            misfire_grace: how late a scheduled run may start, counted after its jitter. A later run is not executed,
-                and is recorded as "missed". This doesn't apply to retries, to repeats after a crash or to requested
-                runs. Default: no limit.
+            misfire_grace: how long after its due time plus its jitter a scheduled run may still start. After that, the
+                run is skipped and recorded as "missed". This doesn't apply to retries, to repeats after a crash or to
+                requested runs. Default: no limit.
 
         Raises:
             ConfigurationError: an argument is invalid.
@@ -176,7 +177,7 @@ class Jobs(JobRegistry):
 
 
 def add_job(registry: JobRegistry, job: Job) -> None:
-    """Add a job that another registry has."""
+    """Copy a job from another `Jobs` collection or scheduler into `registry`."""
     registry.add(
         job.function,
         job.schedule,
@@ -202,7 +203,7 @@ def check_collections(jobs: object) -> list[Jobs]:
 def check_job_name(name: str) -> str:
     """Validate a job's name. A colon is not allowed, because it separates the scheduler's name from the job's."""
     if ":" in validation.name("name", name):
-        raise validation.invalid_argument("name", name, "a job's name without a colon")
+        raise validation.invalid_argument("name", name, "a job name that contains no colon")
     return name
 
 

@@ -27,18 +27,25 @@ class Attempt(_Part):
     started: datetime
     identity: str
     token: int | None
-    run_id: str = ""  # identifies the run across attempts, since a due time can be repeated on request
+    # The same for all attempts of a run. `due` can't identify a run, because a user may request the same time again.
+    run_id: str = ""
     number: int = 1
     failures: int = 0
     crashes: int = 0
-    retry_at: datetime | None = None  # set when the attempt has ended
+    retry_at: datetime | None = None  # when the next attempt may start; None while this one is running
     error: str | None = None  # the error of the latest attempt that had one
     cancelled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal(_Part):
-    """A schedule that is waiting to come into effect, and the first member that proposed it."""
+    """A changed schedule that is not in effect yet, because other instances still use the old one.
+
+    Attributes:
+        schedule: the description of the new schedule.
+        since: the time from which the new schedule will apply, once it takes effect.
+        member: the ID of the instance that proposed it.
+    """
 
     schedule: str
     since: datetime
@@ -50,20 +57,22 @@ class Record(_Part):
     """The state of a job."""
 
     created: datetime
-    cursor: datetime  # scheduled runs up to this time have begun, or were skipped
+    cursor: datetime  # how far the schedule has been processed: runs due up to this time have begun or were skipped
     schedule: str  # the schedule that is in effect
     next_due: datetime
     jitter: float = 0.0
     paused: bool = False
-    requested: datetime | None = None
-    repeats: tuple[datetime, ...] = ()  # due times that were requested
+    requested: datetime | None = None  # when an extra run was requested, if it has not started yet
+    repeats: tuple[datetime, ...] = ()  # past due times for which an extra run is waiting
     attempt: Attempt | None = None
     history: str = ""
     last_success: datetime | None = None
-    candidates: tuple[str, ...] = ()  # the assignee and the backup, in order of rank
+    # The IDs of the instance that runs the job and of its backup, highest rank first.
+    candidates: tuple[str, ...] = ()
     failed_on: str | None = None  # the member that made the latest failed attempt
     proposal: Proposal | None = None
-    # Due times that have run since the proposal was made, so that the new schedule doesn't repeat them.
+    # The due times of the runs that have begun while `proposal` was waiting. The new schedule is backdated when it
+    # takes effect, and must not repeat these runs.
     covered: tuple[datetime, ...] = ()
     generation: str | None = None  # changes with each `forget()`
 
@@ -82,7 +91,10 @@ class Record(_Part):
 
 @dataclass(frozen=True, slots=True)
 class Forgotten(_Part):
-    """The tombstone that `forget()` writes. Unlike a missing record, it must not be restored from a copy."""
+    """The deletion marker that `forget()` writes in place of a job's record.
+
+    Instances restore a missing record from their own copies. The marker tells them that the deletion was intended.
+    """
 
     forgotten: str
 

@@ -25,7 +25,8 @@ class Scheduler(JobRegistry, Service):
     Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998), so
     the number of store requests per run doesn't depend on the number of instances. Each job has its own lock and its
     own record in the store, and two runs of the same job never overlap. Execution is at least once: a run is repeated
-    if it is interrupted by a crash, a lost lock or a shutdown.
+    if it is interrupted by a crash, a lost lock or a shutdown. A run is repeated at most three times after crashes,
+    because the job itself may be causing them.
 
     `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from any process,
     even one that doesn't define the jobs. They raise `StoreError` if the store doesn't respond or rejects the request.
@@ -209,10 +210,10 @@ class Scheduler(JobRegistry, Service):
         return await self._control.cancel(name, validation.seconds("timeout", timeout))
 
     async def forget(self, name: str) -> None:
-        """Delete a job's stored state: its history, its pause and its overdue runs. This method is idempotent.
+        """Delete a job's stored state: its history, whether it is paused, and its overdue runs.
 
         The job disappears from `status()`. If an instance still defines the job, or defines it again later, it starts
-        as a new job.
+        as a new job. This method is idempotent.
         """
         await self._control.forget(name)
 

@@ -18,7 +18,7 @@ class Slots:
 
     @asynccontextmanager
     async def take(self, due: datetime) -> AsyncIterator[None]:
-        """Wait for a slot, and keep it during the block."""
+        """Wait until the concurrency limit allows another run, and count the `async with` block as that run."""
         admitted = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (due, next(self._arrivals), admitted))
         self._admit()

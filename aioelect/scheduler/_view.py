@@ -51,12 +51,13 @@ class View:
         self._records = records
         self._group = group
         self._on_missing = on_missing
-        self._since = utc_now()  # the time from which our schedule applies, if it comes into effect
+        # If our schedule replaces the stored one, it applies from this time.
+        self._since = utc_now()
         self._reported: JobScheduled | None = None
 
     @property
     def is_candidate(self) -> bool:
-        """Whether this instance is the job's assignee or its backup."""
+        """Whether this instance is responsible for the job, either as the one that runs it or as the backup."""
         return self.latest is not None and self._group.me in self.latest.record.candidates
 
     def replace_job(self, job: Job) -> None:
@@ -73,11 +74,15 @@ class View:
         return _rules.seconds_until_due(record, utc_now(), lag)
 
     def is_outdated(self) -> bool:
-        """Return whether the current roster requires a change to our latest copy of the record."""
+        """Return whether our copy of the record needs an update, for example because an instance joined or left."""
         return self.latest is not None and self._assign(self.latest.record, self._group.roster) != self.latest.record
 
     async def read(self) -> Version:
-        """Read the record. Create or restore it if it is missing, and update this instance's candidacy."""
+        """Read the record, and write it back if it needs an update.
+
+        A missing record is created, or restored from our copy. This instance also adds or removes itself as one of the
+        two instances that are responsible for the job.
+        """
         name = self._settings.name
         while True:
             text = await self._records.read(name)
@@ -102,12 +107,15 @@ class View:
         return None
 
     def report_unreadable(self) -> None:
-        """Report an estimated next run if the record can't be read, so that monitoring sees the job become overdue."""
+        """Emit `JobScheduled` with an estimated next run, if the record has never been read successfully.
+
+        Without this event, monitoring would not notice that the job is becoming overdue.
+        """
         if self.latest is None:
             self._report(_rules.create(self.job, self._since, None))
 
     def report_unscheduled(self) -> None:
-        """Report that this instance is no longer a candidate for the job."""
+        """Emit `JobUnscheduled` if this instance had reported that it is responsible for the job."""
         if self._reported:
             self._reported = None
             self._settings.emit(JobUnscheduled(self._settings.name, "job", self.scheduler, self.job.name))
@@ -115,7 +123,8 @@ class View:
     def _complete(self, stored: Record | Forgotten | None) -> Record:
         if not isinstance(stored, Record):
             self._on_missing()
-        # Only a candidate's copy is up to date.
+        # Restore from our copy only if we are responsible for the job. Other instances don't watch the record, so their
+        # copies may be out of date.
         if self.latest and self.is_candidate and not isinstance(stored, Forgotten):
             return _rules.restore(self.job, stored, self.latest.record)
         if isinstance(stored, Record):
