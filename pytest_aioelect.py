@@ -2,7 +2,7 @@
 
 pytest loads this module in every project that has aioelect installed. To keep that fast, the module is outside the
 package, and imports aioelect and redis only when a test requests a fixture. The following marker stops pytest from
-rewriting the module: PYTEST_DONT_REWRITE.
+rewriting the module's assert statements: PYTEST_DONT_REWRITE.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ def aioelect_redis(aioelect_redis_url: str) -> Redis:
 
 @pytest.fixture
 def aioelect_redis_url(_aioelect_server: str) -> str:
-    """The URL of the embedded server, which is flushed before each test. Override it to use your own server."""
+    """The URL of a temporary Valkey server, which is emptied before each test.
+
+    Override this fixture to use your own server.
+    """
     from redis import Redis  # noqa: PLC0415
 
     with Redis.from_url(_aioelect_server) as redis:

@@ -10,11 +10,11 @@ class Health:
     """The state of an `Elector`, `Partitions` or `Scheduler`.
 
     Attributes:
-        live: False if the process should be restarted, because the object stopped after an error or cancelled work does
-            not end. A store outage does not affect this field, since a liveness probe would otherwise restart all
-            instances at once.
+        live: False if the process should be restarted. This is the case if the object has stopped after an error, or if
+            work is still running one ttl after it was cancelled. A store outage does not affect this field, since a
+            liveness probe would otherwise restart all instances at once.
         ready: True if this instance is doing the work or is able to take it over. Use this field in a readiness probe
-            only if your service cannot handle requests without the object.
+            only if your service cannot handle requests without this elector, scheduler or `Partitions` object.
         leading: True while this instance is the leader, holds a partition or runs a job.
         running: True from the time the object is started until it stops, whether or not this instance is the leader.
         problems: a human-readable description of each current problem. It is empty if there are none.

@@ -1,8 +1,8 @@
 """An event loop for processes that gevent has monkey-patched, in which the background thread is a greenlet.
 
-A running event loop is visible to all greenlets, and Django rejects synchronous queries while a loop is running. This
-loop therefore stops after each iteration, and waits for I/O while it is stopped. A native thread is not an alternative,
-because gevent's locks can deadlock when two native threads share them.
+All greenlets share one thread, so they would all see this event loop as running, and Django rejects synchronous queries
+while a loop is running. This loop therefore stops after each iteration, and waits for I/O while it is stopped. It can't
+run in a native thread instead, because gevent's locks can deadlock when two native threads share them.
 """
 
 import asyncio
@@ -45,7 +45,10 @@ class GeventLoop(asyncio.SelectorEventLoop):
 
 
 class _DeferredSelector(selectors.PollSelector):
-    """Stops the loop instead of blocking, and returns the I/O events in the loop's next iteration."""
+    """A selector that waits for I/O between the event loop's iterations, when other greenlets may run.
+
+    `select()` never blocks. It stops the loop, and returns the events that the previous `wait()` collected.
+    """
 
     def __init__(self, stop: Callable[[], None]) -> None:
         super().__init__()
@@ -63,7 +66,10 @@ class _DeferredSelector(selectors.PollSelector):
 
 
 class _GreenletExecutor(ThreadPoolExecutor):
-    """Runs DNS lookups. The standard `submit()` would switch greenlets in the middle of a loop iteration."""
+    """Runs each function, in practice a DNS lookup, in a new greenlet.
+
+    The standard `submit()` can't be used, because it would switch greenlets in the middle of a loop iteration.
+    """
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()

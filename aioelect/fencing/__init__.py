@@ -1,9 +1,9 @@
 """Guards that reject late writes from a holder that has lost its lock.
 
 A lock alone cannot prevent such writes: a process may pause for longer than the ttl after it last checked the lock, and
-then write. A guard therefore sends the term's fencing token with each write, and the database rejects the write if it
-has already seen a higher token. The technique is described by Martin Kleppmann in "How to do distributed locking"
-(2016).
+then write. Each acquisition of a lock therefore gets a fencing token, a number that is higher than that of every
+earlier acquisition. A guard sends the token with each write, and the database rejects the write if it has already seen
+a higher token. The technique is described by Martin Kleppmann in "How to do distributed locking" (2016).
 
 Each lock name, and each permit of a semaphore, has its own sequence of tokens. Always use the same lock name or permit
 to write a given row or key.

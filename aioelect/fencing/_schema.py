@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 def add_fence_table(metadata: "MetaData", table: str = "aioelect_fence") -> "Table":
     """Add the fence table to SQLAlchemy metadata, so that Alembic and `create_all()` create the table.
 
+    The guards use this table to store the highest accepted token of each resource.
+
     Examples:
         >>> from sqlalchemy import MetaData
         >>> add_fence_table(MetaData()).name

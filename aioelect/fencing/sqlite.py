@@ -14,9 +14,10 @@ from aioelect.fencing._tokens import TermLike, refuse_stale, token_of
 class SqliteGuard:
     """Rejects late writes to a shared SQLite database from a holder that has lost its lock.
 
-    `update` writes one row that stores its own fencing token. `transaction` uses a fence table to protect all writes in
-    a block. Both methods block the event loop while they wait for the database lock, for at most the connection's
-    timeout. Prefer `update`, because a process that pauses inside a transaction keeps the database locked.
+    `update` writes one row that stores its own fencing token. `transaction` protects all writes in a block, and stores
+    the token in a separate table. Both methods block the event loop while they wait for the database lock, for at most
+    the connection's timeout. Prefer `update`, because a process that pauses inside a transaction keeps the database
+    locked.
 
     Args:
         connection: a `sqlite3.Connection`, on SQLite 3.35 or newer.

@@ -1,4 +1,4 @@
-"""Keeps a store's connections separately for each event loop, because a connection works only in its own loop."""
+"""Keeps separate connections for each event loop that uses a store, because a connection works only in one loop."""
 
 import asyncio
 import weakref
@@ -41,8 +41,9 @@ def on_loop_shutdown(callback: Callable[[], Awaitable[object]]) -> Callable[[], 
 class PerLoop(Generic[T]):
     """Keeps one resource for each event loop.
 
-    A resource is closed when it is idle, when `asyncio.run()` ends, and when this object is garbage-collected together
-    with its store. Garbage collection works only if neither the resource nor `close` refers to the store.
+    A resource, such as a connection pool, is closed when it is idle, when `asyncio.run()` ends, and when this object is
+    garbage-collected together with the store that owns it. The last case works only if neither the resource nor `close`
+    holds a reference to the store.
 
     Args:
         make: returns a new resource, without doing any I/O. If `make` doesn't refer to the store either, there is no
@@ -56,13 +57,17 @@ class PerLoop(Generic[T]):
         self._close = close
         self._idle = idle
         self._current: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
-        self._open: set[_Open[T]] = set()  # This includes retired resources.
+        # This also includes the resources that were passed to `retire()` and are not closed yet.
+        self._open: set[_Open[T]] = set()
         # Don't run the finalizer at interpreter exit. An exit handler may still release a lock, and reconnecting would
         # fail because host names can no longer be resolved at that point.
         weakref.finalize(self, _abandon_all, self._open).atexit = False
 
     def use(self) -> "_Open[T]":
-        """Return a context manager that provides the running loop's resource and keeps it from being closed as idle."""
+        """Return a context manager that provides the resource of the running loop, creating the resource if necessary.
+
+        The idle timeout doesn't close the resource while the `with` block is running.
+        """
         loop = asyncio.get_running_loop()
         if loop not in self._current:
             current, all_open = self._current, self._open  # `forget` must not keep `self` alive
@@ -82,7 +87,10 @@ class PerLoop(Generic[T]):
         return entry.resource if entry else None
 
     def retire(self, resource: T) -> None:
-        """Make later calls of `use()` create a new resource. The retired resource stays open until it is idle."""
+        """Stop handing out `resource`, so that the next `use()` creates a new one.
+
+        The old resource stays open for its current users, and is closed once it is idle.
+        """
         if self.peek() is resource:
             del self._current[asyncio.get_running_loop()]
 
@@ -118,7 +126,7 @@ class _Open(Generic[T]):
         self._recently_used = True
 
     def abandon(self) -> None:
-        """Close the resource now, unless it is in use."""
+        """Skip the rest of the idle timeout, because the store was garbage-collected. A resource in use stays open."""
         self._recently_used = False
         self._abandoned.notify()
 

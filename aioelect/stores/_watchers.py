@@ -1,4 +1,8 @@
-"""Notifies any number of watchers from a single stream of changes."""
+"""Notifies any number of watchers from a single stream of changes.
+
+A watcher is code that waits for a lock or a record to change. It registers a callback, `hint`, and queries the store
+again when that callback is called.
+"""
 
 import asyncio
 import itertools
@@ -21,11 +25,15 @@ _RECONNECT_IF_REJECTED = 60.0
 
 
 class Watchers:
-    """The watchers of one store in one event loop. They fall back to polling while the stream is down.
+    """Notifies the watchers of one store, in one event loop, when their keys may have changed.
+
+    The changes come from a stream that the server sends. While the stream is down, the watchers are notified at regular
+    intervals instead, so that they poll the store.
 
     Args:
-        listen: opens the stream, calls `established()`, and then `changed()` for each change until the stream ends.
-            It is then called again, with exponential backoff if the streams keep failing or ending early.
+        listen: a function that opens the stream, calls `established()`, and then calls `changed()` for each change.
+            When it returns or raises a `StoreError`, it is called again, with exponential backoff if the streams keep
+            failing or ending early.
         poll: the seconds between notifications while the stream is down.
     """
 
@@ -40,7 +48,11 @@ class Watchers:
 
     @contextmanager
     def watch(self, key: str, hint: Hint, *, waiting: bool) -> Iterator[None]:
-        """Call `hint` whenever the key may have changed. `waiting` is true if the caller is waiting for a lock."""
+        """Call `hint` whenever the key may have changed, for the duration of the `with` block.
+
+        Pass `waiting=True` if the caller is waiting to acquire a lock. While the stream is down, such callers are
+        notified ten times as often as other watchers.
+        """
         self._hints.setdefault(key, []).append((hint, waiting))
         if self._task is None:
             self._task = spawn(self._run())

@@ -82,8 +82,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     """
 
     def __init__(self) -> None:
-        # A pair of the loop's time at some instant and, while time passes at real speed, the `time.monotonic()` of that
-        # instant. The pair is always replaced as a whole, because other threads read it.
+        # A pair of the loop's time at some instant and the value of `time.monotonic()` at that instant. The second item
+        # is None unless time is passing at real speed. The pair is always replaced as a whole, because other threads
+        # read it.
         self._anchor: tuple[float, float | None] = (1000.0, None)
         self._asleep = 0.0
         self.wall_began = clock.wall()  # the wall-clock time at which the loop starts; set it to test a specific date
@@ -99,11 +100,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return then if since is None else then + time.monotonic() - since
 
     def now(self) -> float:
-        """Return the time that deadlines and ttls follow, which is `time()` plus the seconds spent in `suspend`."""
+        """Return the time that deadlines and ttls use: `time()` plus all the seconds skipped by `suspend()`."""
         return self.time() + self._asleep
 
     def wall(self) -> float:
-        """Return the time that schedules follow: the wall clock, in seconds since 1970."""
+        """Return the virtual wall-clock time, in seconds since 1970. Job schedules use this time."""
         return self.wall_began + self.now() - self._began
 
     def pause(self, duration: float) -> None:
@@ -117,7 +118,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     @contextmanager
     def real_time(self) -> Iterator[None]:
-        """Let time pass at real speed during the block. The time advances by at least one `TURN`."""
+        """Let time pass at real speed during the block, and advance it by at least the length of one loop iteration."""
         began = self.time()
         self._anchor = (began, time.monotonic())
         try:
@@ -194,7 +195,7 @@ def pause(duration: Duration) -> None:
 
 
 def suspend(duration: Duration) -> None:
-    """Simulate a system suspend of `duration` (seconds or timedelta).
+    """Simulate that the machine sleeps for `duration` (seconds or timedelta), as a laptop does when its lid is closed.
 
     Event loop timers do not advance during the suspend, but deadlines and ttls do.
 

@@ -8,13 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-# `read` returns when this process writes a line or exits. SIGHUP is ignored because the kernel sends it to the group if
-# one of its members is stopped at that moment.
+# A shell script that waits until this process writes a line or exits, and then deletes the folder and kills the process
+# group. It ignores SIGHUP, because the kernel sends that signal to the group if this process exits while a member of
+# the group is stopped.
 _JANITOR = 'trap "" HUP INT TERM; read line; rm -rf -- "$1"; kill -s KILL 0'
 
 
 class Workspace(NamedTuple):
-    """Start processes with `process_group=workspace.group`, and write files to `workspace.folder`."""
+    """A temporary folder and a process group. To start a process in the group, pass `process_group=workspace.group`."""
 
     folder: Path
     group: int
@@ -22,7 +23,10 @@ class Workspace(NamedTuple):
 
 @contextmanager
 def temporary_workspace() -> Iterator[Workspace]:
-    """Create a workspace for the duration of a block. Ctrl-C in the terminal does not reach its processes."""
+    """Create a folder and a process group. When the block ends, delete the folder and kill the group's processes.
+
+    Ctrl-C in the terminal does not reach those processes.
+    """
     pid, folder = os.getpid(), tempfile.mkdtemp(prefix="aioelect-")
     janitor = subprocess.Popen(["/bin/sh", "-c", _JANITOR, "sh", folder], stdin=subprocess.PIPE, process_group=0)  # noqa: S603
     try:

@@ -46,7 +46,10 @@ def run(main: Callable[..., Coroutine[None, None, None]]) -> None:
 
 
 class Processes:
-    """Child processes that run the same module. Each is named by a letter, and is killed when the workspace closes."""
+    """A set of child processes that run the same module. Each process is named by a letter.
+
+    The processes join the process group of `workspace`, so they are killed when the workspace is cleaned up.
+    """
 
     def __init__(self, module: str, letters: str, workspace: Workspace) -> None:
         self._workspace = workspace

@@ -22,7 +22,7 @@ async def work(term: Term) -> None:
 
 
 async def main(url: str, name: str, ttl: float) -> None:
-    """Campaign until SIGTERM."""
+    """Compete for leadership until SIGTERM arrives, and run `work` while this instance is the leader."""
     async with open_store(url) as store:
         elector = Elector(store, name, ttl=ttl)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, elector.stop)

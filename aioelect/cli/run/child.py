@@ -1,4 +1,4 @@
-"""`Child`: the interface through which `aioelect run` controls its command, by way of the supervisor process."""
+"""`Child`, which `aioelect run` uses to start, signal and stop the user's command through the supervisor process."""
 
 import asyncio
 import os
@@ -17,11 +17,16 @@ from aioelect.cli.run import supervisor
 
 
 class Child:
-    """A command and its descendants. The lock must have `on_event` as a listener, so that it extends the deadline."""
+    """Controls the user's command and all the processes that it starts.
+
+    Register `on_event` as a listener of the lock. Otherwise the supervisor never learns of renewals, and kills the
+    command shortly after the first deadline.
+    """
 
     def __init__(self, command: Sequence[str], ttl: float) -> None:
         self._command = command
-        # The time from SIGTERM to SIGKILL. At its deadline, the lock has twice this long before it expires.
+        # The seconds from SIGTERM to SIGKILL. A term's deadline is 0.2 ttl before its lock expires, so the command is
+        # killed before another instance can acquire the lock.
         self._grace = ttl / 10
         self._loop = asyncio.get_running_loop()
         self._control: socket.socket | None = None
@@ -50,7 +55,8 @@ class Child:
                 had_terminal = self._take_terminal()
                 self._group = None
         if had_terminal and code == -signal.SIGINT and not self._interrupted:
-            os.killpg(0, signal.SIGINT)  # Ctrl-C was also meant for the script that started this process
+            # Only the command received the Ctrl-C. Pass it on to the script that started this process.
+            os.killpg(0, signal.SIGINT)
         return code
 
     def on_event(self, event: events.Event) -> None:
@@ -91,7 +97,7 @@ class Child:
             )
 
     def _follow(self, control: socket.socket) -> int:
-        """Read the supervisor's reports until the command has ended, and return its code. This runs in a thread."""
+        """Read the supervisor's reports until the command has ended, and return the exit code. Runs in a thread."""
         with suppress(ConnectionError), control.makefile() as reports:
             for report in reports:
                 match report.split():
@@ -145,7 +151,11 @@ class Child:
 
 
 def _is_interactive() -> bool:
-    """Return whether to start the command in the foreground. In a pipeline, a pager may need the terminal instead."""
+    """Return whether the command should run in the terminal's foreground.
+
+    It shouldn't if input or output is redirected, because another program in the pipeline, such as a pager, may need
+    the terminal.
+    """
     return all(map(os.isatty, (0, 1, 2))) and supervisor.foreground_group() == os.getpgrp()
 
 

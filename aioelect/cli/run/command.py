@@ -81,7 +81,7 @@ async def run(
         logging.getLogger("aioelect").setLevel(logging.DEBUG)
 
     if ttl is None:
-        ttl = max(_DEFAULT_TTL, math.ceil(min_hold))  # a lock can't be kept for longer than its ttl
+        ttl = max(_DEFAULT_TTL, math.ceil(min_hold))  # --min-hold can't be longer than the ttl
     child = Child(command, ttl)
     make_lock = FencedLock if permits is None else partial(Semaphore, permits=permits)
     lock = make_lock(store, name, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, listeners=[child.on_event])
@@ -93,7 +93,8 @@ async def run(
             async with lock as term:
                 return await child.run(term)
         except NotAcquired as error:
-            if conflict_exit_code:  # with code 0, a conflict is expected, and cron would email the message
+            # Exit code 0 means that the user expects conflicts. Print nothing then, since cron would email it.
+            if conflict_exit_code:
                 holder = error.holder or "another instance"
                 warn(f"{name!r} is held by {holder}: try again later, or pass a longer --wait")
             return conflict_exit_code
@@ -119,7 +120,11 @@ async def _announce_wait(store: Store, name: str) -> None:
 
 
 async def _handle_signals(task: asyncio.Task[int], child: Child) -> int:
-    """Await the task. Signals cancel it while it waits for the lock, and are forwarded once the command has started."""
+    """Wait for the task, and return its exit code, or -N if signal N cancelled it.
+
+    Until the command has started, a signal other than SIGUSR1 and SIGUSR2 cancels the task. After that, signals are
+    forwarded to the command.
+    """
     received = 0
 
     def on_signal(number: int) -> None:

@@ -12,8 +12,8 @@ _POLL = 2.0  # the same as client-go's default retry period
 class Changes:
     """Notifies the watchers in one event loop when the holder of a lock changes or a record is written.
 
-    Renewals cause no notifications. They are only reported to `Expiry`, so that a takeover happens one ttl after the
-    last renewal.
+    Watchers are not notified of renewals. Renewals are still passed on to `Expiry`, so a waiter can take over one
+    ttl after the holder's last renewal.
     """
 
     def __init__(self, sessions: PerLoop[Sessions], expiry: Expiry) -> None:
@@ -29,7 +29,8 @@ class Changes:
 
     def _on_change(self, entry: Entry) -> None:
         self._expiry.observe(entry)
-        # The stream may skip a whole term, so each new revision of a free lock is treated as a change.
+        # The stream may skip both the acquisition and the release of a lock. A free lock with a new revision is
+        # therefore reported as a change, even if the lock was also free before.
         state = (entry.lease.holder, entry.lease.duration) if entry.lease else entry.revision
         if self._states.get(entry.key) != state:
             self._states[entry.key] = state

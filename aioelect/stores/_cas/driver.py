@@ -12,13 +12,15 @@ class Lease(NamedTuple):
 
     Attributes:
         name: the name of the lock.
-        holder: identifies the claim, without revealing its owner value.
+        holder: a string that identifies this acquisition, without revealing the secret `Claim.owner`.
         duration: the seconds for which a waiter must see this value unchanged before it may take over.
-        renewed_at: changes with every write. It is never compared with a clock to decide who holds the lock.
+        renewed_at: a time that changes with every write, which is how waiters recognize a renewal. It is never compared
+            with a clock to decide who holds the lock.
         acquired_at: when the term began, by the holder's wall clock. It is used only for display.
         identity: the name of the instance.
-        token: the revision of the term's first write. That write can't know its own revision, so it contains None, and
-            the driver fills in the token when it reads the value. The token is None if another program holds the lease.
+        token: the fencing token, which is the revision of the write that acquired the lock. The revision isn't known
+            until that write has succeeded, so the write stores None, and the driver fills in the token when it reads
+            the value. The token is None if a program other than aioelect holds the lease.
         metadata: a leader's metadata as JSON.
     """
 
@@ -37,7 +39,7 @@ Value = Lease | str | None
 
 
 class Entry(NamedTuple):
-    """One version of a key.
+    """One version of a key, as the server returned it after a read or a write.
 
     Attributes:
         key: where the value is stored.
@@ -55,35 +57,42 @@ class Entry(NamedTuple):
 
     @property
     def lease(self) -> Lease | None:
-        """The value, if it is a held lock."""
+        """The lease if this key is a held lock, and otherwise None."""
         return self.value if isinstance(self.value, Lease) else None
 
 
 class Driver(Protocol):
-    """One session with the servers, in one event loop. Requests raise `StoreError`. The caller applies the timeout."""
+    """Reads and writes keys on one kind of server. Each object is one session, and is used in one event loop.
+
+    A request that fails raises `StoreError`. Requests take no timeout, because the caller applies it.
+    """
 
     @property
     def is_connecting(self) -> bool:
-        """Whether the session is still being set up in the background. A request's timeout doesn't abort the setup."""
+        """Whether the session is still connecting or logging in. That continues even if a request times out."""
 
     @property
     def is_broken(self) -> bool:
         """Whether the session has failed, so that new requests need a new session."""
 
     async def read(self, key: str) -> Entry:
-        """Return the current version of a key. If access is denied, raise an error instead of reporting no key."""
+        """Return the current version of a key. If access is denied, raise an error: don't report the key as missing."""
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
-        """Replace `entry` and return the new version, or return None if the key has changed since it was read.
+        """Write `value` to `entry.key`, but only if `entry` is still the current version of that key.
 
-        Writing None must also create a new version, so that a delayed write that is based on `entry` fails.
+        Return the new version, or None if the key has changed. Create a new version even if `value` is None. Otherwise
+        a delayed write could still replace `entry`.
         """
 
     async def read_locks(self) -> list[Entry]:
         """Return the entries of all held locks. The result may include other entries too."""
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
-        """Report all entries, and then their changes, until there is an error. Intermediate versions may be skipped."""
+        """Call `on_change` with the current version of every key, and then with each new version, until an error.
+
+        Versions may be skipped if a key changes quickly. Call `on_open` once no later change can be missed.
+        """
 
     async def aclose(self) -> None:
         """Close the session. This must be idempotent, and return promptly even if the server doesn't respond."""

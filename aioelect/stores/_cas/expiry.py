@@ -10,17 +10,23 @@ from aioelect.stores._cas.driver import Entry
 
 
 class Expiry:
-    """Applies client-go's rule: a lease has expired once we have seen it unchanged for its holder's duration.
+    """Tracks for how long each lease has stayed unchanged, to decide when it has expired.
 
-    We see a renewal only after it was sent, so our countdown always starts later than the holder's. If two threads
-    overwrite each other's observations, the countdown restarts, which is safe.
+    This is client-go's rule: a lease has expired once this process has seen it unchanged for `lease.duration`. This
+    process sees a renewal only after the holder has sent it, so the countdown here always starts later than the
+    holder's own countdown.
+
+    No mutex is needed. If two threads overwrite each other's observations, the countdown restarts, which is safe.
     """
 
     def __init__(self) -> None:
         self._first_seen: dict[str, dict[object, float]] = {}
 
     def observe(self, entry: Entry) -> float:
-        """Record an entry that has just been read. Return the seconds until its lease expires, or 0 if it is free."""
+        """Note a version of a key that has just been read, and return the seconds until its lease expires.
+
+        Return 0 if the lease has expired or the lock is free.
+        """
         lease = entry.lease
         if lease is None:
             self._first_seen.pop(entry.key, None)
@@ -34,5 +40,8 @@ class Expiry:
 
 
 def seems_abandoned(written_at: datetime | None, duration: float) -> bool:
-    """Guess from the wall clock whether a lease has expired. The guess only decides whether the caller waits."""
+    """Guess from the wall clock whether a lease has expired.
+
+    A wrong guess is safe. It only decides whether the caller waits for the lease to expire, never who holds the lock.
+    """
     return written_at is None or (datetime.now(UTC) - written_at).total_seconds() > duration

@@ -1,4 +1,7 @@
-"""Chooses the session for each request. A slow session is kept, and an unresponsive session is replaced."""
+"""Chooses the session (the connection to the servers) that each request uses.
+
+A session that is merely slow stays in use. A session that has stopped responding is replaced.
+"""
 
 import asyncio
 from collections import deque
@@ -17,7 +20,7 @@ Connect = Callable[[list[str]], Driver]
 """Returns a new driver, which tries the given addresses in their order."""
 
 _MAX_SESSIONS = 3
-_SPARE_LIFETIME = 30.0
+_SPARE_LIFETIME = 30.0  # an additional session is closed after this many seconds without a reply
 _STREAM_LIFETIME = 60.0  # streams are reopened regularly, because a dead connection looks the same as an idle one
 
 
@@ -36,7 +39,7 @@ class Session:
         return await self._request(self.driver.read(key))
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
-        """Replace `entry`, or return None if the key has changed."""
+        """Write `value` and return the new version, or return None if the key has changed since `entry` was read."""
         return await self._request(self.driver.write(entry, value))
 
     async def read_locks(self) -> list[Entry]:
@@ -44,7 +47,11 @@ class Session:
         return await self._request(self.driver.read_locks())
 
     def is_unresponsive(self) -> bool:
-        """Return whether no reply has come for a quarter of a pending request's timeout, or connecting is too slow."""
+        """Return whether the server appears to have stopped responding.
+
+        This is the case if a request has waited for a quarter of its timeout without any reply arriving on this
+        session, or if a request has timed out and the session is still connecting.
+        """
         if self.timed_out and self.driver.is_connecting:
             return True
         now = clock.now()
@@ -57,7 +64,7 @@ class Session:
 
 
 class Sessions:
-    """The sessions of one store in one event loop. A further session is opened only if none is responding.
+    """The sessions of one store in one event loop. Another session is opened only if no existing one is responding.
 
     Args:
         server: the name of the server in error messages.
@@ -70,7 +77,7 @@ class Sessions:
         self._connect = connect
         self._addresses = deque(addresses)
         self._usable: list[Session] = []  # the session that most recently completed an operation comes first
-        self._open: set[Session] = set()  # includes the retired sessions, until they are closed
+        self._open: set[Session] = set()  # also includes the sessions that are out of use but not closed yet
 
     @asynccontextmanager
     async def use(self, timeout: float) -> AsyncIterator[Session]:
@@ -94,7 +101,7 @@ class Sessions:
             self._close_if_unused(session)
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
-        """Report changes for a minute, or until the session is retired."""
+        """Call `on_change` for each change. Return after a minute, or earlier if the session is taken out of use."""
         session = self._choose()
         with suppress(TimeoutError):
             async with asyncio.timeout(_STREAM_LIFETIME) as stream:
@@ -126,7 +133,7 @@ class Sessions:
         return self._usable[-1]
 
     def _retire(self, session: Session) -> None:
-        """Stop using a session for new requests. Its pending requests may still complete."""
+        """Take a session out of use, and end its streams of changes. Its pending requests may still complete."""
         if session in self._usable:
             self._usable.remove(session)
         for stream in session.streams:

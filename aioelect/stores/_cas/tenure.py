@@ -1,4 +1,4 @@
-"""The conditional writes with which one claim acquires, renews and releases its lock."""
+"""The conditional writes that acquire, renew and release a lock."""
 
 import hashlib
 import time
@@ -11,14 +11,18 @@ from aioelect.stores._cas.sessions import Session
 
 
 def holder_of(claim: Claim) -> str:
-    """Return the holder string for a claim's lease. It is unique to the claim, and doesn't reveal the owner value."""
+    """Return the string that identifies one acquisition (a claim) as the holder of a lease.
+
+    The string is unique to the claim. It contains only a hash of `claim.owner`, because that value is secret.
+    """
     return f"{claim.identity}_{hashlib.sha256(claim.owner.encode()).hexdigest()[:24]}"
 
 
 class Tenure:
-    """Remembers the last version that a claim may overwrite, so that most renewals and releases need one request.
+    """Sends the writes for one acquisition of a lock (one `Claim`), from the attempt to acquire it to its release.
 
-    This is either a version that the claim holds, or a free or expired version that the claim has tried to acquire.
+    The object remembers the latest version of the lock's key, so most renewals and releases need only a write and no
+    read. Until an acquisition is confirmed, this is the version that the acquisition tries to replace.
     """
 
     def __init__(self, claim: Claim, entry: Entry) -> None:
@@ -31,7 +35,7 @@ class Tenure:
         self._acquired_at: datetime | None = self._now()
 
     async def acquire(self, session: Session) -> bool:
-        """Acquire the lock. Return False if another write came first."""
+        """Acquire the lock. Return False if another write has changed the key since it was read."""
         lease = self._entry.lease
         if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
             self.token, self._acquired_at = lease.token, lease.acquired_at
@@ -42,11 +46,11 @@ class Tenure:
         return True
 
     async def extend(self, session: Session, seconds: float) -> bool:
-        """Extend the lease to `seconds` from now. Return False if the claim doesn't hold it."""
+        """Extend the lease to `seconds` from now. Return False if the lease is no longer ours."""
         return await self._write_if_held(session, seconds)
 
     async def release(self, session: Session) -> bool:
-        """Release the lock. Return False if the claim didn't hold it."""
+        """Release the lock, and return whether the lease was still ours."""
         # If `acquire` got no reply, its write may still be in flight. Writing a newer version makes that write fail.
         if not self._holds(self._entry) and await self._write(session, self._entry, None):
             return False
@@ -54,14 +58,15 @@ class Tenure:
 
     async def _write_if_held(self, session: Session, seconds: float | None) -> bool:
         entry = self._entry
-        # A write whose reply we haven't received, such as a concurrent renewal, may have replaced our version. A read
-        # detects this more cheaply than a failed write, because writes are what is slow on an overloaded server.
+        # We have already sent a write to replace this version, such as a concurrent renewal, and it may have succeeded
+        # without our seeing the reply. Read the key first: on an overloaded server, a read is much cheaper than a write
+        # that fails.
         if entry.revision == self._last_overwritten:
             entry = await session.read(entry.key)
         while self._holds(entry):
             if await self._write(session, entry, seconds):
                 return True
-            entry = await session.read(entry.key)  # the conflict may be with another write of this claim
+            entry = await session.read(entry.key)  # the conflicting write may have been one of our own
         return False
 
     async def _write(self, session: Session, entry: Entry, seconds: float | None) -> bool:

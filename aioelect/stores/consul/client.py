@@ -12,7 +12,7 @@ import aiohttp
 
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
-_CONNECTIONS = 64  # by default, an agent accepts 200 from one address
+_CONNECTIONS = 64  # by default, a Consul agent accepts 200 connections from one address
 
 
 class Reply(NamedTuple):
@@ -28,7 +28,10 @@ class Reply(NamedTuple):
 
 
 class Client:
-    """A connection pool for the first reachable agent. After a failure, it is marked as broken and must be replaced."""
+    """A connection pool for the first reachable Consul agent.
+
+    Once a request has raised `StoreUnavailable`, `is_broken` is true, and the caller must create a new client.
+    """
 
     def __init__(self, urls: Sequence[str], token: str | None, tls: ssl.SSLContext | None) -> None:
         self.is_broken = False
@@ -73,7 +76,8 @@ class Client:
 async def _forbid_repeated_write(
     _: aiohttp.ClientSession, request: SimpleNamespace, params: aiohttp.TraceRequestHeadersSentParams
 ) -> None:
-    # aiohttp retries a PUT whose reply was lost. The retry would report our own write as a conflict.
+    # aiohttp resends a PUT whose reply was lost. If the first PUT had succeeded, the second would conflict with it, and
+    # we would wrongly conclude that the write had failed.
     if params.method == "PUT" and hasattr(request, "sent"):
         raise aiohttp.ClientConnectionError("the connection was closed before the reply")
     request.sent = True
@@ -88,7 +92,8 @@ def _parse(status: int, index: str | None, data: bytes) -> Reply:
                 return Reply(body, int(index or 0))
     elif "ACL not found" in text:
         raise StoreRejected("Consul doesn't recognize the ACL token: check token=", reason="authentication")
-    elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:  # a transaction reports this as a conflict
+    elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:
+        # A transaction reports a denied permission with the status of a conflict, so check the text too.
         advice = "pass a token= whose policy allows writing the store's key_prefix"
         raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
     elif (status == HTTPStatus.NOT_FOUND and index) or (status == HTTPStatus.CONFLICT and "index is stale" in text):

@@ -27,7 +27,8 @@ class KubernetesDriver:
         self._client = source if isinstance(source, AsyncClient) else _configure(source)
         self._borrowed = self._client is source
         self._namespace = namespace
-        # An exec plugin may take longer than a request's timeout, so the login runs in a background task.
+        # A kubeconfig's exec plugin (a program that fetches credentials) may take longer than a request's timeout, so
+        # the login runs in a background task.
         user = self._client.config.user
         self._login = spawn(self._log_in()) if user and user.exec else None
 
@@ -41,7 +42,7 @@ class KubernetesDriver:
         return self._namespace or self._client.namespace
 
     async def is_allowed(self, verb: str) -> bool | None:
-        """Return whether the account may use a verb on all Leases, or None if it may not request access reviews."""
+        """Ask Kubernetes whether the account may use `verb` on all Leases. Return None if asking is forbidden."""
         leases = ResourceAttributes(group="coordination.k8s.io", resource="leases", namespace=self.namespace, verb=verb)
         review = authorization_v1.SelfSubjectAccessReview(spec=SelfSubjectAccessReviewSpec(resourceAttributes=leases))
         async with self._request("check access to"):
@@ -82,8 +83,10 @@ class KubernetesDriver:
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
         async with self._request("watch"):
-            on_open()  # this is early, but no change is missed: the watch begins by sending all existing Leases
-            # Never resume from a version. After "410 Gone", even a Lease's current version may be too old.
+            # The watch isn't open yet, but no change can be missed, because it begins by sending all existing Leases.
+            on_open()
+            # Never resume a watch from a resource version. After the error "410 Gone", even the current version of a
+            # Lease may be too old to resume from.
             async for change, resource in self._client.watch(coordination_v1.Lease, namespace=self._namespace):
                 entry = decode(resource)
                 on_change(Entry(entry.key) if change == "DELETED" else entry)
@@ -96,7 +99,8 @@ class KubernetesDriver:
             await self._client.aclose()
 
     async def _log_in(self) -> None:
-        # Any request makes lightkube run the plugin and cache the token. The next request will report any error.
+        # Any request makes lightkube run the exec plugin and cache the token. Errors are ignored here, because the next
+        # real request will report them.
         with suppress(Exception):
             async with asyncio.timeout(_LOGIN_TIMEOUT):
                 await self._client.get(coordination_v1.Lease, "aioelect-login", namespace=self._namespace)

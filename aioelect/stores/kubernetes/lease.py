@@ -20,7 +20,11 @@ _DEFAULT_DURATION = 15
 
 
 def lease_name(kind: Kind, name: str) -> str:
-    """Return the name of the Lease. Records and names that are invalid in Kubernetes get a hash to avoid collisions."""
+    """Return the name of the Lease object that stores a lock or a record.
+
+    A lock keeps its own name if that name is valid in Kubernetes and doesn't look like a generated name. Other locks,
+    and all records, get a generated name that ends in a hash, so that two names never share a Lease.
+    """
     if kind == "lock" and _VALID.fullmatch(name) and not _MAPPED.search(name):
         return name
     digest = hashlib.sha256(name.encode()).hexdigest()[:24]
@@ -28,7 +32,7 @@ def lease_name(kind: Kind, name: str) -> str:
 
 
 def decode(resource: coordination_v1.Lease) -> Entry:
-    """Return the entry that a Lease object represents."""
+    """Convert a Lease object to an `Entry`, which contains a held lock, a record, or nothing if the lock is free."""
     meta, spec = resource.metadata or ObjectMeta(), resource.spec or LeaseSpec()
     key, revision = meta.name or "", int(meta.resourceVersion or 0)
     ours = {k.removeprefix(_PREFIX): v for k, v in (meta.annotations or {}).items() if k.startswith(_PREFIX)}
@@ -43,16 +47,20 @@ def decode(resource: coordination_v1.Lease) -> Entry:
         acquired_at=spec.acquireTime,
         identity=holder,
     )
-    if ours.get("holder") == holder:  # client-go keeps our annotations when it takes over
+    # client-go keeps our annotations when it takes over, so use them only if they name the current holder.
+    if ours.get("holder") == holder:
         token = int(ours.get("token", revision))
         lease = lease._replace(identity=holder.rpartition("_")[0], token=token, metadata=ours.get("metadata"))
-    # The server's own times are more reliable than the holder's.
+    # Prefer the time of the write that the API server has recorded, since the holder's clock is less reliable.
     written_at = max((field.time for field in meta.managedFields or () if field.time), default=spec.renewTime)
     return Entry(key, revision, lease, written_at, resource)
 
 
 def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1.Lease:
-    """Return the Lease object that replaces `entry`. Fields that other programs have added are preserved."""
+    """Return the Lease object to send in order to store `value` in place of `entry`.
+
+    Fields that other programs have added to the Lease are preserved.
+    """
     if entry.revision:
         # The copy includes the uid. Without it, an update would recreate a deleted Lease.
         meta, spec = copy(entry.native.metadata), copy(entry.native.spec or LeaseSpec())
@@ -70,7 +78,8 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
         ours = {"holder": None, "metadata": None, "token": None}
     else:
         spec.renewTime = _micro_time(value.renewed_at)
-        # client-go truncates times to seconds, so it may overlook a renewal and start counting up to a second early.
+        # Add a second. client-go truncates times to whole seconds, so it may overlook a renewal, and start its
+        # countdown to the expiry up to a second early.
         spec.leaseDurationSeconds = math.ceil(value.duration) + 1
         if spec.holderIdentity != value.holder:
             spec.holderIdentity, spec.acquireTime = value.holder, _micro_time(value.acquired_at)
@@ -85,4 +94,5 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
 
 def _micro_time(time: datetime | None) -> datetime:
     time = time or datetime.now(UTC)
-    return time.replace(microsecond=time.microsecond or 1)  # lightkube would omit the decimals, which are required
+    # lightkube omits the decimals if the microseconds are 0, but Kubernetes requires them.
+    return time.replace(microsecond=time.microsecond or 1)

@@ -12,7 +12,7 @@ from aioelect.stores._cas.store import CasStore
 from aioelect.stores.kubernetes.driver import KubernetesDriver
 from aioelect.stores.kubernetes.lease import lease_name
 
-# The verbs that the store uses, and the severity and the consequence if the account lacks them.
+# The verbs that the store uses. For each one: the severity and the consequence to report if the account lacks it.
 _VERBS: dict[str, tuple[Literal["note", "warning", "error"], str]] = {
     "get": ("error", "Locks can't be acquired."),
     "create": ("error", "A lock with a new name can't be acquired."),
@@ -29,7 +29,8 @@ class KubernetesStore(CasStore):
     it for a small number of long-lived names, because each name leaves a Lease behind, and each renewal is a write to
     the cluster's etcd. The ttl must be at least 1 s.
 
-    The account needs the verbs get, create, update and watch on Leases. To list the locks, it also needs list.
+    The account needs the verbs `get`, `create`, `update` and `watch` on Leases. To list the locks, it also needs the
+    verb `list`.
 
     Args:
         client: a function that returns a new `lightkube.AsyncClient`. The store calls the function once per event
@@ -67,7 +68,7 @@ class KubernetesStore(CasStore):
                 driver = cast("KubernetesDriver", session.driver)
                 allowed = await driver.is_allowed(verb)
             if allowed is None:
-                return [Finding("note", "rbac", "can't check the Role, because the account may not review its access")]
+                return [Finding("note", "rbac", "can't check the Role: the account may not query its own permissions")]
             if not allowed:
                 message = f"the account may not {verb} all Leases in the namespace {driver.namespace!r}"
                 advice = f"{consequence} Add the verb {verb!r} on leases in coordination.k8s.io to the account's Role."

@@ -50,7 +50,8 @@ def _file_system_type(path: Path) -> str | None:
 
 
 def _check_journal(path: Path) -> Finding:
-    # The log exists while a connection uses WAL mode. Without one, the store switches the mode back when it connects.
+    # The "-wal" file exists while a connection uses WAL mode. If no connection does, the mode is harmless, because the
+    # store switches back to the rollback journal when it connects.
     if os.path.lexists(f"{path}-wal"):
         advice = (
             "New instances can't connect, and SQLite before 3.51.3 can corrupt the file. Stop all processes that have "

@@ -1,4 +1,4 @@
-"""`SqliteStore`, which translates the store protocol into requests for its worker."""
+"""`SqliteStore`, which turns each call into a `Request` for the thread that accesses the file."""
 
 import asyncio
 import os
@@ -53,7 +53,10 @@ class _Locks:
         return Request(action, *rows, claim.waiter, claim.owner, claim.ttl, claim.identity, claim.metadata)
 
     def _rows(self, name: str) -> tuple[str, int, int]:
-        """Return the name and the range of permits that identify this lock or semaphore in the `locks` table."""
+        """Return the name, the first permit and the last permit that select this lock's rows in the `locks` table.
+
+        A semaphore covers all its permits, a name like "api#2" covers one permit, and a plain lock uses -1 for both.
+        """
         if self._permits:
             return name, 0, self._permits - 1
         if found := _PERMIT_NAME.fullmatch(name):

@@ -19,7 +19,8 @@ from aioelect.stores.sqlite.database import Busy, Database, Request, Write
 
 _WRITES = get_args(Write)
 _SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
-_IDLE_CHECK = 5.0  # seconds between an idle thread's checks for an event loop that was closed without cleanup
+# An idle thread checks at this interval, in seconds, whether its event loop was closed without stopping the thread.
+_IDLE_CHECK = 5.0
 _CLOSE_TIMEOUT = 1.0
 _UNKNOWN = object()
 
@@ -37,7 +38,10 @@ class _Watch:
     hint_at: float = math.inf
 
     def update(self, reply: Any) -> None:
-        """Schedule a notification: for a waiter, when it can acquire the lock; for others, when the reply changes."""
+        """Decide from the latest poll's reply when to notify the watcher.
+
+        A waiter is notified at its next chance to acquire the lock. Any other watcher is notified if the reply changed.
+        """
         if self.request.action == "next_chance":
             self.hint_at = reply
         elif reply != self.last_reply:
@@ -46,10 +50,10 @@ class _Watch:
 
 
 class Worker:
-    """Executes requests in batches, and polls the file on behalf of watchers.
+    """A thread that executes requests in batches, and polls the file for changes while any lock or record is watched.
 
     All pending writes share the next commit, so a renewal waits for at most one commit before its own. Writes are
-    executed in order, so a release never overtakes the acquisition that it undoes.
+    executed in order, so a release that undoes a cancelled acquisition always runs after that acquisition.
     """
 
     def __init__(self, path: Path) -> None:
@@ -80,7 +84,10 @@ class Worker:
 
     @contextmanager
     def watch(self, request: Request, hint: Hint) -> Iterator[None]:
-        """Repeat a read whenever the file changes, and call `hint` as `_Watch.update` decides."""
+        """Repeat the read `request` whenever the file changes, for the duration of the `with` block.
+
+        The callback `hint` is called when the reply changes or, for a waiter, when the lock may be available.
+        """
         watch = _Watch(request, hint)
         self._watches.add(watch)
         self._inbox.put(None)
@@ -120,7 +127,10 @@ class Worker:
         return [call for call in received if call]
 
     def _attempt(self, run: Callable[[Sequence[Request]], list[Any]], calls: list[_Call]) -> list[_Call]:
-        """Execute the calls that are still awaited as one batch. Return the calls that have to be retried."""
+        """Execute the calls as one batch, except those that have timed out or been cancelled.
+
+        Return the calls that have to be retried because another connection had locked the file.
+        """
         calls = [call for call in calls if not call.reply.done()]
         if calls:
             try:
@@ -132,7 +142,7 @@ class Worker:
         return []
 
     def _poll_interval(self) -> float:
-        """Return a short interval just after a change, since another often follows, and a longer one while idle."""
+        """Return the seconds until the next poll. Polls are most frequent after a change, as another often follows."""
         if not self._watches:
             return _IDLE_CHECK
         return min(max((clock.now() - self._changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL)

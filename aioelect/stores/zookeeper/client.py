@@ -21,9 +21,12 @@ from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 _CONNECT_TIMEOUT = 10.0  # per server; kazoo divides the session timeout by the number of servers
 _SESSION_TIMEOUT = 30.0
 _CLOSE_TIMEOUT = 0.5
-_MAX_REQUESTS = 128  # kazoo wakes its thread through a socket pair, which would block the event loop if it were full
+# Each request wakes kazoo's thread by writing to a socket pair. Too many pending requests would fill the socket's
+# buffer, and the next write would block the event loop.
+_MAX_REQUESTS = 128
 
-# kazoo logs each failed connection attempt as a warning, and the password at level DEBUG.
+# kazoo gets a silent logger, because it logs each failed connection attempt as a warning, and the password at level
+# DEBUG.
 _SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - unregistered, so no configuration can enable it
 
 
@@ -74,7 +77,7 @@ class Client:
             self._loop.call_soon_threadsafe(callback, *args)
 
     def connection_error(self) -> StoreError:
-        """Return the reason why the session is broken."""
+        """Return an error that describes why the session has ended or could not be opened."""
         error = self._handler.error
         if isinstance(error, ssl.SSLCertVerificationError):
             message = f"can't verify ZooKeeper's certificate ({error.verify_message}): check the host name and tls="
@@ -91,8 +94,8 @@ class Client:
             self._handler.abort()
 
     def _run(self) -> None:
-        # `stop()` blocks, and no new thread can be started for it during interpreter shutdown. This thread is therefore
-        # started in advance, and waits until the client is closed.
+        # kazoo's `stop()` blocks, so it needs a thread, but no thread can be started during interpreter shutdown. This
+        # thread is therefore started in advance, and waits until the client is closed.
         try:
             self._kazoo.start_async()
             self._closing.wait()

@@ -1,9 +1,9 @@
 """Reads and conditional writes of ZooKeeper nodes.
 
-A node's version restarts at 0 if the node is deleted and created again, so the version alone would let an old holder
-overwrite a new one. Each node therefore has a child with a random name, called the marker. Each write is a
-transaction that checks both the version and the marker. Unlike comparing the node's `czxid` beforehand, this check is
-atomic and needs no additional round trip.
+A node's version restarts at 0 if the node is deleted and created again, so checking only the version would let an old
+holder overwrite a new one. Each node therefore has a child with a random name, called the marker. A node that is
+created again gets a different marker. Each write is a transaction that checks both the version and the marker. Unlike
+comparing the node's creation ID (`czxid`) beforehand, this check is atomic and needs no additional round trip.
 """
 
 import asyncio
@@ -147,7 +147,7 @@ class ZooKeeperDriver:
         self._changed.notify()
 
     async def _create_folder(self, key: str) -> bool:
-        """Create a parent node, and return whether access was denied. A denial is harmless if the node exists."""
+        """Create a parent node, and return True if access was denied. A denial is harmless if the node exists."""
         try:
             await self._client.call(lambda kazoo: kazoo.create_async(f"/{key}"))
         except exceptions.KazooException as error:  # the write that follows reports any other problem
@@ -155,7 +155,7 @@ class ZooKeeperDriver:
         return False
 
     async def _sync(self, key: str) -> None:
-        """Make the server catch up with its leader. Otherwise the next read could be stale."""
+        """Make the connected server catch up with ZooKeeper's leader. Otherwise the next read could be stale."""
         await self._call(key, lambda kazoo: kazoo.sync_async(f"/{key}"))
 
     async def _watch_creation(self, key: str) -> None:
