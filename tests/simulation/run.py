@@ -30,7 +30,7 @@ from simulation.world import Loop, World
 
 _LOCK_KEY = re.compile(r"aioelect:\{.*\}(#\d+)?")
 _MAX_REQUESTS = 2000  # more than a burst of locks on every host needs
-_MAX_PERMANENT_KEYS = 10  # one record per job, index and group, regardless of the number of restarts
+_MAX_PERMANENT_KEYS = 11  # the records of six jobs and two schedulers, regardless of the number of restarts
 
 
 def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
