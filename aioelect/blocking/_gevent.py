@@ -10,16 +10,16 @@ import os
 import selectors
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
+from concurrent.futures import Executor, Future
+from typing import TypeVar, TypeVarTuple
 
 import gevent
 import gevent.event
 
 from aioelect.errors import UsageError
 
-P = ParamSpec("P")
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _OTHER_LOOP_TIMEOUT = 5.0
 
@@ -30,7 +30,24 @@ class GeventLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._deferred = _DeferredSelector(self.stop)
         super().__init__(self._deferred)
-        self.set_default_executor(_GreenletExecutor())
+
+    def run_in_executor(self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+        """Run a function in an executor, or in a new greenlet if `executor` is None.
+
+        An executor's `submit()` may start a thread, which would switch greenlets in the middle of a loop iteration. It
+        is therefore called from a separate greenlet too.
+        """
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(executor.submit(func, *args).result() if executor else func(*args))
+            except BaseException as error:  # noqa: BLE001 - raised by the future
+                future.set_exception(error)
+
+        gevent.spawn(run)
+        return asyncio.wrap_future(future, loop=self)
 
     def run_forever(self) -> None:
         pid = os.getpid()
@@ -63,26 +80,6 @@ class _DeferredSelector(selectors.PollSelector):
 
     def wait(self) -> None:
         self._events = super().select(self._timeout)
-
-
-class _GreenletExecutor(ThreadPoolExecutor):
-    """Runs each function, in practice a DNS lookup, in a new greenlet.
-
-    The standard `submit()` can't be used, because it would switch greenlets in the middle of a loop iteration.
-    """
-
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future: Future[T] = Future()
-        future.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                future.set_result(function(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - raised by the future
-                future.set_exception(error)
-
-        gevent.spawn(run)
-        return future
 
 
 def wait_for_other_loop() -> None:

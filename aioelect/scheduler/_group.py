@@ -1,5 +1,6 @@
 """`Group`: one instance's view of the other instances of its scheduler."""
 
+import secrets
 from collections.abc import Callable, Collection, Iterable
 
 from aioelect._core.settings import Settings
@@ -22,7 +23,7 @@ class Group:
         on_members: called when a member has joined or left, or when its rank has changed because its probation as a new
             member has ended or restarted.
         on_vacancies: called with the names of the jobs that members have given up. It is called with None if the names
-            are not known, because too many jobs were given up at once.
+            are not known, because too many jobs were given up at once or the store has lost its data.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Group:
         return self.roster
 
     def _amend(self, roster: Roster) -> None:
+        roster.data.setdefault("id", secrets.token_hex(4))  # a new ID shows that the store has lost the roster
         self._announcing = set(self._to_announce)
         if self._announcing:
             roster.data["vacancies"] = roster.data.get("vacancies", 0) + len(self._announcing)
@@ -82,7 +84,9 @@ class Group:
             self._absent.clear()
             self._on_members()
         seen, self._vacancies_seen = self._vacancies_seen, roster.data.get("vacancies", 0)
-        if seen is not None and (new := self._vacancies_seen - seen):
+        if seen is not None and roster.data["id"] != previous.data["id"]:  # announcements may have been lost with it
+            self._on_vacancies(None)
+        elif seen is not None and (new := self._vacancies_seen - seen):
             self._on_vacancies(roster.data["vacant"][-new:] if 0 < new <= _VACANCIES_KEPT else None)
 
 

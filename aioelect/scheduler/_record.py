@@ -71,6 +71,10 @@ class Record(_Part):
     candidates: tuple[str, ...] = ()
     failed_on: str | None = None  # the member that made the latest failed attempt
     proposal: Proposal | None = None
+    # The schedule that the current one replaced, and its cursor at that time. They let a rollback catch up. The cursor
+    # is cleared when the current schedule begins its first run.
+    previous_schedule: str | None = None
+    previous_cursor: datetime | None = None
     # The due times of the runs that have begun while `proposal` was waiting. The new schedule is backdated when it
     # takes effect, and must not repeat these runs.
     covered: tuple[datetime, ...] = ()

@@ -95,7 +95,7 @@ class View:
             if text is not None and record == stored:
                 return self._remember(Version(record, text))
             if self.removed and not isinstance(stored, Record):  # a forgotten job must not be recreated
-                return Version(record, "")
+                return Version(replace(record, attempt=None), "")
             if written := await self.write(record, expected=text):
                 return written
 

@@ -77,6 +77,58 @@ async def test_other_greenlets_never_see_a_running_event_loop(server: Server) ->
     await run(server, script, GEVENT)
 
 
+async def test_starting_a_job_under_gevent_shows_no_running_loop_to_other_greenlets(server: Server) -> None:
+    script = """
+        import asyncio, contextlib, greenlet
+
+        def on_switch(*_):
+            with contextlib.suppress(RuntimeError):
+                print(asyncio.get_running_loop(), file=sys.stderr)
+
+        greenlet.settrace(on_switch)
+        with Scheduler(url, "shop") as scheduler:
+            scheduler.add((ran := threading.Event()).set, 0.1, name="work")
+            assert ran.wait(30)
+        greenlet.settrace(None)
+    """
+    await run(server, script, GEVENT)
+
+
+async def test_cancelling_one_job_stops_no_other_if_gevent_patches_after_the_import(server: Server) -> None:
+    script = """
+        from gevent import monkey; monkey.patch_all(ssl=False)  # as with gunicorn --preload
+
+        def hang(run):
+            began.set()
+            while not run.term.stopping:
+                time.sleep(0.01)
+
+        began, ran = threading.Event(), threading.Event()
+        with Scheduler(url, "shop") as scheduler:
+            scheduler.add(hang, 0.1)
+            assert began.wait(30)
+            scheduler.pause("hang")
+            scheduler.cancel("hang")
+            scheduler.add(ran.set, 0.1, name="other")
+            assert ran.wait(30)
+    """
+    await run(server, script, "import logging; logging.disable()")
+
+
+async def test_host_name_is_resolved_while_the_interpreter_exits(server: Server) -> None:
+    script = """
+        import atexit
+
+        def take_lock():
+            with FencedLock(url.replace("127.0.0.1", "localhost"), "stock", wait=5):
+                pass
+
+        with FencedLock(url, "start"):  # the background thread can't be started at exit
+            atexit.register(take_lock)
+    """
+    await run(server, script)
+
+
 async def test_lock_under_gevent_waits_for_another_event_loop_to_finish(server: Server) -> None:
     script = """
         import asyncio, gevent

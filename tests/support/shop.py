@@ -35,6 +35,11 @@ def from_midnight(test: Callable[P, Coroutine[object, object, None]]) -> Callabl
     return virtual_time(run)
 
 
+class FlushableStore(MemoryStore):
+    def flush(self) -> None:
+        self._records.clear()
+
+
 @dataclass
 class Shop:
     """Instances that have one job, due every 100 s."""

@@ -1,0 +1,66 @@
+"""Pauses and removed jobs when the store loses its data, as a Redis without persistence does in a restart."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from aioelect import Scheduler
+from aioelect.testing import Faults
+from support.shop import FlushableStore, Shop, from_midnight
+
+
+@asynccontextmanager
+async def three_instances(shop: Shop) -> AsyncIterator[list[tuple[Scheduler, Faults]]]:
+    """Run the job's assignee, its backup and a standby, in an unknown order."""
+    async with AsyncExitStack() as stack:
+        networks = [Faults(shop.store) for _ in range(3)]
+        instances = [(await stack.enter_async_context(shop.instance(each).running()), each) for each in networks]
+        await asyncio.sleep(40)
+        yield instances
+
+
+@from_midnight
+async def test_a_pause_is_restored_whichever_instance_reconnects_first() -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with three_instances(shop) as instances:
+        operator = Scheduler(store, "shop")
+        await operator.pause("work")
+        for _, first in instances * 5:  # the roles change after each outage
+            await asyncio.sleep(40)
+            for _, network in instances:
+                network.partition()
+            store.flush()
+            first.heal()
+            await asyncio.sleep(120)
+            for _, network in instances:
+                network.heal()
+            await asyncio.sleep(40)
+            assert (await operator.status())["work"].paused
+
+
+@pytest.mark.parametrize("keeper", range(3))
+@from_midnight
+async def test_the_last_instance_with_a_job_runs_it_even_if_the_notification_was_lost(keeper: int) -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with three_instances(shop) as instances:
+        _, network = instances.pop(keeper)
+        network.partition()
+        for scheduler, _ in instances:
+            await scheduler.remove("work")
+        await asyncio.sleep(1)
+        store.flush()
+        await asyncio.sleep(20)  # the other instances create a new roster
+        network.heal()
+        await asyncio.sleep(200)
+    assert shop.dues == [100, 200]
+
+
+@from_midnight
+async def test_remove_returns_if_the_record_was_lost_during_the_run() -> None:
+    shop = Shop(lambda _: asyncio.sleep(5), store := FlushableStore())
+    async with shop.instance().running() as scheduler:
+        await asyncio.sleep(102)
+        store.flush()
+        await asyncio.wait_for(scheduler.remove("work"), 10)
