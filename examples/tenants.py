@@ -9,7 +9,10 @@ is sent by one instance.
     sqlite3 tenants.db "UPDATE tenants SET cron = '@hourly' WHERE id = 'acme'"
     sqlite3 tenants.db "DELETE FROM tenants WHERE id = 'acme'"
 
-Environment variables: REDIS_URL; EVERY (default 5), the seconds between two reads of the table.
+If you change a row to an invalid expression, running instances keep the tenant's previous schedule.
+
+Environment variables: REDIS_URL, the URL of a store (use sqlite:///locks.db if you have no server); EVERY (default 5),
+the seconds between two reads of the table.
 """
 
 import asyncio

@@ -60,7 +60,9 @@ async def test_the_last_instance_with_a_job_runs_it_even_if_the_notification_was
 @from_midnight
 async def test_remove_returns_if_the_record_was_lost_during_the_run() -> None:
     shop = Shop(lambda _: asyncio.sleep(5), store := FlushableStore())
-    async with shop.instance().running() as scheduler:
+    network = Faults(store)
+    network.delay(0.05)
+    async with shop.instance(network).running() as scheduler:
         await asyncio.sleep(102)
         store.flush()
         await asyncio.wait_for(scheduler.remove("work"), 10)
