@@ -9,30 +9,26 @@ from itertools import chain
 import click
 
 from aioelect import StoreRejected
+from aioelect._arguments import make_settings
 from aioelect.cli.inventory import list_names, permits_of
-from aioelect.scheduler import JobStatus, Scheduler, list_schedulers
+from aioelect.scheduler import JobStatus, list_schedulers
+from aioelect.scheduler._control import Control
 from aioelect.stores import Store
 
 
 async def find_jobs(store: Store, scheduler: str) -> dict[str, JobStatus]:
     """Return the status of a scheduler's jobs. Raise ClickException if the scheduler has none."""
-    if jobs := await Scheduler(store, scheduler).status():
-        return jobs
-    known = await _job_names(store)
-    if owner := _scheduler_with(scheduler, known):
-        advice = f"It is a job: see {command('jobs', owner)}."
-    elif match := _closest(scheduler, known):
-        advice = f"Did you mean {match!r}?"
-    else:
-        advice = "Check --store and --prefix, or list the schedulers with `aioelect jobs`."
-    raise click.ClickException(f"there is no scheduler named {scheduler!r}. {advice}")
+    return await _control(store, scheduler).status(await _find_names(store, scheduler))
 
 
 async def find_job(store: Store, scheduler: str, job: str) -> JobStatus:
-    """Return the status of a job. Raise ClickException if there is no such job."""
-    jobs = await find_jobs(store, scheduler)
+    """Return the status of a job. Raise ClickException if there is no such job.
+
+    The other jobs are not read. That could take so long that `cancel` would find a later run than the operator saw.
+    """
+    jobs = await _find_names(store, scheduler)
     if job in jobs:
-        return jobs[job]
+        return (await _control(store, scheduler).status([job]))[job]
     match = _closest(job, jobs)
     advice = f"Did you mean {match!r}?" if match else f"List its jobs with {command('jobs', scheduler)}."
     raise click.ClickException(f"the scheduler {scheduler!r} has no job named {job!r}. {advice}")
@@ -71,8 +67,25 @@ def command(*arguments: str) -> str:
     return f"`aioelect {shlex.join(arguments)}`"
 
 
+def _control(store: Store, scheduler: str) -> Control:
+    return Control(make_settings(store, scheduler, "job", ttl=15), {})
+
+
+async def _find_names(store: Store, scheduler: str) -> list[str]:
+    if jobs := await _control(store, scheduler).names():
+        return jobs
+    known = await _job_names(store)
+    if owner := _scheduler_with(scheduler, known):
+        advice = f"It is a job: see {command('jobs', owner)}."
+    elif match := _closest(scheduler, known):
+        advice = f"Did you mean {match!r}?"
+    else:
+        advice = "Check --store and --prefix, or list the schedulers with `aioelect jobs`."
+    raise click.ClickException(f"there is no scheduler named {scheduler!r}. {advice}")
+
+
 async def _job_names(store: Store) -> dict[str, list[str]]:
-    return {name: list(await Scheduler(store, name).status()) for name in await list_schedulers(store)}
+    return {name: await _control(store, name).names() for name in await list_schedulers(store)}
 
 
 def _scheduler_with(job: str, schedulers: dict[str, list[str]]) -> str | None:

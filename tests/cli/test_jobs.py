@@ -12,6 +12,8 @@ from redis.asyncio import Redis
 
 from aioelect.scheduler import JobStatus, Run, Scheduler
 from support.commands import PATIENCE, Shell
+from support.proxy import Proxy
+from support.servers import Server
 from support.wait import eventually
 
 NEVER = timedelta(days=3650)
@@ -130,3 +132,12 @@ async def test_a_wrong_name_gets_a_suggestion_and_changes_nothing(shell: Shell, 
         assert suggestion in command.err
     status = (await shop.status())["export"]
     assert status.running_on and not status.paused
+
+
+@pytest.mark.parametrize(("line", "code"), [("cancel shop cleanup", 0), ("pause shop claenup", 1), ("show other", 1)])
+async def test_looking_up_a_name_does_not_read_other_jobs(
+    shell: Shell, shop: Scheduler, server: Server, proxy: Proxy, line: str, code: int
+) -> None:
+    server.call("APPEND", "aioelect:{jobs:shop}:record", "".join(f"tenant-{number}\n" for number in range(100)))
+    await shell.call(*line.split(), "--store", proxy.url, code=code)
+    assert len(proxy.names("GET")) < 10
