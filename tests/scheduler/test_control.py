@@ -208,3 +208,14 @@ async def test_status_reports_a_record_from_the_future_and_forget_resets_it() ->
         await asyncio.sleep(60)
         assert (await scheduler.status())["work"].problem is None
     assert shop.dues == [3650 * DAY, 200]
+
+
+@from_midnight
+async def test_a_job_is_unassigned_after_its_last_instance_has_died() -> None:
+    shop = Shop(forever)
+    async with shop.instance(faults := Faults(shop.store)).running():
+        await asyncio.sleep(101)
+        faults.partition()
+        await asyncio.sleep(60)
+        status = (await Scheduler(shop.store, "shop").status())["work"]
+    assert (status.assigned_to, status.running_on) == (None, None)
