@@ -60,12 +60,18 @@ async def cancel(store: Store, scheduler: str, job: str, timeout: float, as_json
     The run is not retried. Later runs start as scheduled, unless you pause the job first. If the run has not ended
     within the timeout, the cancellation stays in effect, and the exit code is 124.
     """
-    await find_job(store, scheduler, job)
+    status = await find_job(store, scheduler, job)
     result = {"scheduler": scheduler, "job": job, "run": None, "running_on": None}
     try:
         run = await Scheduler(store, scheduler).cancel(job, timeout=timeout)
     except StillRunning as error:
-        warn(error)
+        if status.running_on or status.assigned_to:
+            warn(error)
+        else:
+            warn(
+                f"{job!r} was cancelled, but {error.identity} has died or lost its connection, and no other instance "
+                "has this job. The run won't be repeated, and is recorded as cancelled when an instance starts"
+            )
         if as_json:
             print_json(result | {"running_on": error.identity})
         return Exit.STILL_RUNNING

@@ -206,6 +206,7 @@ class Scheduler(JobRegistry, Service):
         Raises:
             ConfigurationError: there is no such job.
             StillRunning: the run has not ended within `timeout`. The cancellation stays in effect.
+            StoreUnavailable: the store didn't respond, so it is unknown whether the run has ended.
         """
         return await self._control.cancel(name, validation.seconds("timeout", timeout))
 

@@ -141,3 +141,8 @@ async def test_looking_up_a_name_does_not_read_other_jobs(
     server.call("APPEND", "aioelect:{jobs:shop}:record", "".join(f"tenant-{number}\n" for number in range(100)))
     await shell.call(*line.split(), "--store", proxy.url, code=code)
     assert len(proxy.names("GET")) < 10
+
+
+async def test_cancel_says_if_the_instance_has_died(shell: Shell, shop: Scheduler, server: Server) -> None:
+    server.call("DEL", "aioelect:{job:shop:export}", "aioelect:{scheduler:shop:0}")  # as if both had expired
+    assert "has died" in (await shell.call("cancel", "shop", "export", "--timeout=0", code=124)).err

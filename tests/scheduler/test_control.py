@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from aioelect import ConfigurationError, Run, Scheduler, StillRunning
+from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable
 from aioelect.scheduler import list_schedulers
 from aioelect.testing import Faults
 from support.shop import DAY, START, Shop, fail, from_midnight, set_clock
@@ -219,3 +219,15 @@ async def test_a_job_is_unassigned_after_its_last_instance_has_died() -> None:
         await asyncio.sleep(60)
         status = (await Scheduler(shop.store, "shop").status())["work"]
     assert (status.assigned_to, status.running_on) == (None, None)
+
+
+@from_midnight
+async def test_cancel_does_not_blame_the_instance_for_an_outage_of_the_store() -> None:
+    shop = Shop(lambda _: ignore_cancellation(10))
+    faults = Faults(shop.store)
+    async with shop.instance().running():
+        await asyncio.sleep(101)
+        asyncio.get_running_loop().call_later(2, faults.partition)
+        with pytest.raises(StoreUnavailable, match="unknown whether the run has ended"):
+            await Scheduler(faults, "shop").cancel("work")
+    assert shop.outcomes == ["cancelled"]
