@@ -99,14 +99,14 @@ async def _follow(
     read: Callable[[], Awaitable[_Snapshot]],
     every: float,
     on_snapshot: Callable[[_Snapshot], None],
-    on_error: Callable[[StoreUnavailable], None],
+    on_error: Callable[[Exception], None],
 ) -> None:
     on_snapshot(first)
     while True:
         await asyncio.sleep(every)
         try:
             on_snapshot(await read())
-        except StoreUnavailable as error:
+        except (StoreUnavailable, click.ClickException) as error:  # a store that restarts may briefly have no jobs
             on_error(error)
 
 

@@ -146,3 +146,13 @@ async def test_looking_up_a_name_does_not_read_other_jobs(
 async def test_cancel_says_if_the_instance_has_died(shell: Shell, shop: Scheduler, server: Server) -> None:
     server.call("DEL", "aioelect:{job:shop:export}", "aioelect:{scheduler:shop:0}")  # as if both had expired
     assert "has died" in (await shell.call("cancel", "shop", "export", "--timeout=0", code=124)).err
+
+
+@pytest.mark.full
+async def test_watch_continues_while_the_store_has_no_jobs(shell: Shell, shop: Scheduler, server: Server) -> None:
+    watch = shell.aioelect("jobs", "shop", "--watch", "--every=0.1")
+    await watch.says("idle")
+    server.call("DEL", "aioelect:{jobs:shop}:record")
+    await watch.says("there is no scheduler")
+    server.call("SET", "aioelect:{jobs:shop}:record", "restored\n")
+    await watch.says("restored")
