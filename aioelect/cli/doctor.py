@@ -1,6 +1,7 @@
 """`aioelect doctor`: acquire a trial lock, and run the store's own checks."""
 
 import json
+from functools import partial
 
 import click
 
@@ -18,7 +19,7 @@ _EXIT_CODES = {"ok": 0, "note": 0, "warning": 1, "error": 2}
 
 @click.command(short_help="Check a store for settings that put locks at risk.")
 @json_option
-@with_store
+@partial(with_store, create_schema=True)
 async def doctor(store: Store, as_json: bool) -> int:
     """Check that locks work on a store, and report settings that put them at risk.
 

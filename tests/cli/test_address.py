@@ -48,6 +48,11 @@ async def test_commands_work_on_postgres(shell: Shell, postgres: str, name: str)
     await check_commands(shell, postgres, name)
 
 
+async def test_a_misspelled_schema_is_reported_and_not_created(shell: Shell, postgres: str) -> None:
+    for line in "pause shop export", "ls":  # the second command would succeed if the first had created the schema
+        assert "no schema 'shpo'" in (await shell.call(*line.split(), "--store", postgres, "--prefix=shpo", code=1)).err
+
+
 async def test_commands_work_on_zookeeper(shell: Shell, zookeeper: ZooKeeper, name: str) -> None:
     await check_commands(shell, f"zookeeper://127.0.0.1:{zookeeper.port}", name)
 
