@@ -45,8 +45,8 @@ async def doctor(store: Store, as_json: bool) -> int:
 
 async def _try_lock(store: Store) -> Finding:
     events: list[Event] = []
-    try:
-        async with FencedLock(store, _TRIAL_LOCK, ttl=30, wait=0, listeners=[events.append]) as term:
+    try:  # `wait` allows for a second attempt with a longer timeout, if the store is slow
+        async with FencedLock(store, _TRIAL_LOCK, ttl=30, wait=5, listeners=[events.append]) as term:
             await term.renew()
     except NotAcquired:
         advice = "Another `aioelect doctor` is running or was interrupted. Try again in 30 seconds."

@@ -81,7 +81,7 @@ async def _find_names(store: Store, scheduler: str) -> list[str]:
         advice = f"Did you mean {match!r}?"
     else:
         advice = "Check --store and --prefix, or list the schedulers with `aioelect jobs`."
-    raise click.ClickException(f"there is no scheduler named {scheduler!r}. {advice}")
+    raise click.ClickException(f"no jobs were found for a scheduler named {scheduler!r}. {advice}")
 
 
 async def _job_names(store: Store) -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Generic, TypeVar
 
 from aioelect._util.tasks import Signal, spawn
@@ -57,11 +58,9 @@ class PerLoop(Generic[T]):
         self._close = close
         self._idle = idle
         self._current: dict[asyncio.AbstractEventLoop, _Open[T]] = {}
-        # This also includes the resources that were passed to `retire()` and are not closed yet.
-        self._open: set[_Open[T]] = set()
         # Don't run the finalizer at interpreter exit. An exit handler may still release a lock, and reconnecting would
         # fail because host names can no longer be resolved at that point.
-        weakref.finalize(self, _abandon_all, self._open).atexit = False
+        weakref.finalize(self, _abandon_all, self._current).atexit = False
 
     def use(self) -> "_Open[T]":
         """Return a context manager that provides the resource of the running loop, creating the resource if necessary.
@@ -70,15 +69,8 @@ class PerLoop(Generic[T]):
         """
         loop = asyncio.get_running_loop()
         if loop not in self._current:
-            current, all_open = self._current, self._open  # `forget` must not keep `self` alive
-
-            def forget() -> None:
-                all_open.remove(entry)
-                if current.get(loop) is entry:
-                    del current[loop]
-
-            entry = current[loop] = _Open(self._make(), self._close, self._idle, forget)
-            all_open.add(entry)
+            forget = partial(self._current.pop, loop)  # this must not keep `self` alive
+            self._current[loop] = _Open(self._make(), self._close, self._idle, forget)
         return self._current[loop]
 
     def peek(self) -> T | None:
@@ -86,29 +78,19 @@ class PerLoop(Generic[T]):
         entry = self._current.get(asyncio.get_running_loop())
         return entry.resource if entry else None
 
-    def retire(self, resource: T) -> None:
-        """Stop handing out `resource`, so that the next `use()` creates a new one.
-
-        The old resource stays open for its current users, and is closed once it is idle.
-        """
-        if self.peek() is resource:
-            del self._current[asyncio.get_running_loop()]
-
     async def aclose(self) -> None:
-        """Close the resources of the running loop. The next call of `use()` creates a new resource."""
-        for entry in self._open.copy():
-            if entry.loop is asyncio.get_running_loop() and entry in self._open:
-                await entry.aclose()
+        """Close the resource of the running loop. The next call of `use()` creates a new resource."""
+        if entry := self._current.get(asyncio.get_running_loop()):
+            await entry.aclose()
 
 
 class _Open(Generic[T]):
     """An open resource. It counts its users, and closes itself after it has been unused for the idle timeout."""
 
     def __init__(
-        self, resource: T, close: Callable[[T], Awaitable[object]], idle: float, on_close: Callable[[], None]
+        self, resource: T, close: Callable[[T], Awaitable[object]], idle: float, on_close: Callable[[], object]
     ) -> None:
         self.resource = resource
-        self.loop = asyncio.get_running_loop()
         self.aclose = on_loop_shutdown(self._shut_down)
         self._close = close
         self._on_close = on_close
@@ -147,8 +129,8 @@ class _Open(Generic[T]):
             raise
 
 
-def _abandon_all(entries: set[_Open[T]]) -> None:
+def _abandon_all(entries: dict[asyncio.AbstractEventLoop, _Open[T]]) -> None:
     # The garbage collector may call this in any thread.
-    for entry in entries.copy():
+    for loop, entry in entries.copy().items():
         with suppress(RuntimeError):  # the loop is closed
-            entry.loop.call_soon_threadsafe(entry.abandon)
+            loop.call_soon_threadsafe(entry.abandon)

@@ -20,7 +20,7 @@ async def check_commands(shell: Shell, url: str, name: str) -> None:
         inner = str(AIOELECT), *command, "--json", "--store", url
         run = await shell.call("run", "--store", url, "--identity=pod-a", name, "--", *inner)
         assert (name, "pod-a") in [(lock["name"], lock["holder"]["identity"]) for lock in json.loads(run.out)]
-    assert "no scheduler" in (await shell.call("jobs", name, "--store", url, code=1)).err
+    assert "no jobs were found" in (await shell.call("jobs", name, "--store", url, code=1)).err
 
 
 async def test_commands_work_on_redis_sentinel(shell: Shell, sentinel: SentinelGroup, name: str) -> None:

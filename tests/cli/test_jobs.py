@@ -153,6 +153,6 @@ async def test_watch_continues_while_the_store_has_no_jobs(shell: Shell, shop: S
     watch = shell.aioelect("jobs", "shop", "--watch", "--every=0.1")
     await watch.says("idle")
     server.call("DEL", "aioelect:{jobs:shop}:record")
-    await watch.says("there is no scheduler")
+    await watch.says("no jobs were found")
     server.call("SET", "aioelect:{jobs:shop}:record", "restored\n")
     await watch.says("restored")

@@ -49,13 +49,3 @@ async def test_resource_is_closed_only_when_it_is_idle() -> None:
         assert not resource.closed
     await eventually(lambda: resource.closed)
     assert resources.peek() is None
-
-
-async def test_aclose_includes_retired_resources() -> None:
-    resources = PerLoop(Resource, Resource.aclose, idle=600)
-    with resources.use() as old:
-        resources.retire(old)
-    with resources.use() as new:
-        assert new is not old
-    await resources.aclose()
-    assert old.closed and new.closed
