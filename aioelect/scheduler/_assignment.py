@@ -43,6 +43,7 @@ def assign(job: Job, record: Record, roster: Roster, me: str, *, since: datetime
         if proposal and proposal.schedule == schedule:
             since = min(since, proposal.since)
         record, proposal = _rules.adopt(job, record, since, now), None
+    record = _rules.backdate(job, record, since)
     candidates = tuple(sorted([me, *others], key=lambda key: roster.rank(key, job.name), reverse=True)[:_CANDIDATES])
     if me not in candidates and me not in record.candidates:
         return record

@@ -40,6 +40,17 @@ def prepend(history: str, run: FinishedRun) -> str:
     return "\n".join([json.dumps(row, separators=(",", ":")), *history.splitlines()[: _LENGTH - 1]])
 
 
+def due_times_since(history: str, since: datetime) -> list[datetime] | None:
+    """Return the due times of all runs that finished after `since`, or None if the history may not have them all."""
+    try:
+        runs = parse(history)
+    except (ValueError, TypeError):
+        return None
+    if len(runs) >= _LENGTH and runs[-1].started > since:
+        return None
+    return [run.due for run in runs if run.due > since]
+
+
 def contains(history: str, due: datetime) -> bool:
     """Return whether a run with this due time has finished."""
     return f'["{due.isoformat()}"' in history

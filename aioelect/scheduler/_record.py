@@ -78,6 +78,7 @@ class Record(_Part):
     # The due times of the runs that have begun while `proposal` was waiting. The new schedule is backdated when it
     # takes effect, and must not repeat these runs.
     covered: tuple[datetime, ...] = ()
+    adopted_from: datetime | None = None  # the time from which the latest schedule change applies
     generation: str | None = None  # changes with each `forget()`
 
     @property

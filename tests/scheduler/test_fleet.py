@@ -302,6 +302,20 @@ async def test_a_new_schedule_loses_no_run_if_its_first_instance_is_disconnected
 
 
 @from_midnight
+async def test_a_new_schedule_loses_no_run_if_its_first_instance_reaches_the_store_last() -> None:
+    async with Fleet(interval=1000) as fleet:
+        first, second = await fleet.join(), await fleet.join()
+        fleet.networks[first].partition()
+        fleet.add(first, "job-0", 20)
+        await asyncio.sleep(45)
+        fleet.add(second, "job-0", 20)
+        await asyncio.sleep(20)
+        fleet.networks[first].heal()
+        await asyncio.sleep(25)
+    assert fleet.dues() == [60, 20, 40, 80]
+
+
+@from_midnight
 async def test_a_job_may_remove_itself() -> None:
     scheduler = Scheduler(MemoryStore(), "shop")
 
