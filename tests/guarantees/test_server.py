@@ -70,7 +70,7 @@ async def test_quorum_that_lost_its_data_allows_no_second_holder(
         deployment.restart(keep_data=False)
     else:
         deployment.delete_all()
-    with pytest.raises(StoreUnavailable, match="votes in"):
+    with pytest.raises(StoreUnavailable, match="will vote in"):
         await b.acquire(name, wait=0.5)
     with pytest.raises(LeaseLost):
         await renew(term)
