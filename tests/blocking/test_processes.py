@@ -145,6 +145,7 @@ async def test_lock_under_gevent_waits_for_another_event_loop_to_finish(server: 
     await run(server, script, GEVENT)
 
 
+@pytest.mark.full
 async def test_lock_inside_another_loop_raises_under_gevent(server: Server) -> None:
     script = """
         import asyncio, pytest, aioelect

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import pytest
 from redis.asyncio import Redis
 
 from aioelect import FencedLock
@@ -28,6 +29,7 @@ async def test_trial_lock_works_on_a_store_other_than_redis(shell: Shell, tmp_pa
     await store.aclose()
 
 
+@pytest.mark.full
 async def test_held_trial_lock_is_a_warning(shell: Shell, server: Server, redis: Redis) -> None:
     async with FencedLock(redis, "aioelect-doctor", ttl=120):
         assert (await examine(shell, server.url, 1))["lock"] == "warning"
@@ -39,5 +41,6 @@ async def test_failed_release_is_an_error(shell: Shell, own_server: Server) -> N
     assert "could not be released" in doctor.out
 
 
+@pytest.mark.full
 async def test_unreachable_store_is_reported_once(shell: Shell) -> None:
     assert await examine(shell, f"redis://127.0.0.1:{free_port()}", 2) == {"lock": "error"}

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from redis.asyncio import Redis
 
 from aioelect import Scheduler
@@ -12,6 +13,7 @@ from support.wait import eventually
 EXAMPLE = Path(__file__).parents[2] / "examples" / "nightly.py"
 
 
+@pytest.mark.full
 async def test_another_instance_repeats_the_run_after_a_crash(server: Server, redis: Redis) -> None:
     def instance(**env: str) -> Child:
         script = "import runpy; runpy.run_path(sys.argv[1], run_name='__main__')"
