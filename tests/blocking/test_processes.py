@@ -254,6 +254,7 @@ async def test_forked_child_can_start_an_inherited_scheduler(server: Server) -> 
 async def test_background_thread_imports_nothing_after_start_so_a_fork_cannot_deadlock(server: Server) -> None:
     script = """
         import asyncio
+        import concurrent.futures.thread  # otherwise this test's own to_thread() would import it
         from aioelect.stores import RedisStore
         from redis.asyncio import Redis
 
