@@ -79,8 +79,8 @@ class JobRegistry:
         """Add a job, or replace the job that has this `name`. Durations are given in seconds or as a timedelta.
 
         On a running scheduler, the change takes effect immediately, but only on this instance. A run in progress
-        finishes with the old function. A changed schedule comes into effect when no instance uses the old schedule any
-        more.
+        finishes with the old function. A changed schedule comes into effect when neither the instance that runs the job
+        nor its backup uses the old schedule any more.
 
         Args:
             function: the function to run. It takes either no arguments, or a `Run` in a parameter that is named `run`
