@@ -5,13 +5,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+from aioelect._core.names import permit_name
 from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store
 from aioelect._util import clock
-
-
-def permit_name(name: str, permit: int) -> str:
-    """Return the name of a permit's lock."""
-    return f"{name}#{permit}"
 
 
 def any_permit(store: Store, permits: int) -> Locking:

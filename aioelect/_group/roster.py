@@ -74,8 +74,3 @@ class Roster:
         (rendezvous hashing), so all instances compute the same order.
         """
         return self.members[key].proven, hashlib.blake2b(f"{key}:{item}".encode(), digest_size=8).digest()
-
-
-def slot_name(group: str, slot: int) -> str:
-    """Return the name of the lock that the member with this slot holds."""
-    return f"{group}:{slot}"

@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from aioelect._core.permits import permit_name
+from aioelect._core.names import permit_name
 from aioelect._core.store import Claim, Granted, Held, Hint
 from aioelect._util import clock
 from aioelect.stores.postgres.schema import Schema
