@@ -44,6 +44,10 @@ class Term(Protocol):
         """The number of the semaphore permit, starting at 0. It is always 0 for locks and elections."""
 
     @property
+    def resource(self) -> str:
+        """The resource that guards fence by default: the lock's name, or "name#3" for permit 3 of a semaphore."""
+
+    @property
     def is_valid(self) -> bool:
         """True until the lock is released or lost, or its deadline passes. It never becomes True again."""
 
@@ -80,8 +84,8 @@ class Term(Protocol):
         """Cancel and await the `start_soon()` tasks, wait for the `to_thread()` calls, and then release the lock.
 
         This method is idempotent. It waits up to 2 s for the store, after which the release continues in the
-        background. If the release fails, the lock is left to expire. If the caller is cancelled, the cancellation is
-        raised only after that wait.
+        background. A failed release is retried until the lock would have expired, and for 60 s at most. If the caller
+        is cancelled, the cancellation is raised only after the 2 s wait.
 
         Don't call this from a task that the code under the lock is waiting for, such as a child in its `TaskGroup`. The
         release and that code would wait for each other forever.

@@ -250,3 +250,21 @@ async def test_try_acquire_waits_once_for_a_lock_that_appears_abandoned(kind: ty
     elapsed = stopwatch()
     assert await kind(ScriptedStore(Held(2, abandoned=True)), "a").try_acquire() is None
     assert elapsed() == 2
+
+
+@virtual_time
+async def test_caller_that_does_not_wait_gets_a_second_attempt_after_a_timeout() -> None:
+    lock, elapsed = FencedLock(faults := Faults(MemoryStore()), "a"), stopwatch()
+    faults.drop_replies(1)
+    first, second = await asyncio.gather(lock.try_acquire(), lock.try_acquire())
+    assert first and second is None and elapsed() == 2.1
+
+
+@virtual_time
+async def test_second_acquire_in_one_task_warns_after_a_ttl(caplog: pytest.LogCaptureFixture) -> None:
+    lock = FencedLock(MemoryStore(), "a", ttl=10)
+    term = await lock.acquire()
+    asyncio.get_running_loop().call_later(25, term.resign)
+    await lock.acquire()
+    (message,) = caplog.messages
+    assert "possible deadlock" in message

@@ -483,3 +483,21 @@ async def test_failed_renewal_cancels_the_work_and_its_tasks(elector: Elector, f
     async with elector.running(work):
         await asyncio.sleep(30)
     assert cancelled_at == [12, 12]
+
+
+@virtual_time
+async def test_elector_can_be_started_again_after_stop() -> None:
+    elector = Elector(MemoryStore(), "a")
+    for _ in range(2):
+        async with elector.running(forever):
+            await elector.wait_elected()
+            elector.stop()
+
+
+@virtual_time
+async def test_resign_ends_the_current_term() -> None:
+    async with Elector(MemoryStore(), "a") as elector:
+        elector.resign()  # there is no term yet
+        term = await elector.wait_elected()
+        elector.resign()
+        assert term.stopping

@@ -44,7 +44,7 @@ async def test_term_reports_its_start_its_renewals_and_its_end(lock: FencedLock,
         await asyncio.sleep(4)
     assert seen == [
         events.Acquired("a", "lock", term, waited=ANY, failover=None),
-        events.Renewed("a", "lock", term),
+        events.Renewed("a", "lock", term, held=ANY),
         events.Ended("a", "lock", term, held=ANY, reason="released", already_lost=False),
     ]
 
@@ -94,7 +94,7 @@ async def test_work_that_ignores_cancellation_for_a_ttl_is_reported(faults: Faul
 @pytest.mark.parametrize("failing", ["acquire", "renew", "release"])
 @virtual_time
 async def test_failed_requests_are_counted_and_the_first_is_logged(
-    faults: Faults, lock: FencedLock, seen: Recorder, failing: events.Request, caplog: pytest.LogCaptureFixture
+    faults: Faults, lock: FencedLock, seen: Recorder, failing: events.RequestType, caplog: pytest.LogCaptureFixture
 ) -> None:
     error = StoreUnavailable("connection reset")
     faults.fail_next(2, request=failing, error=error)

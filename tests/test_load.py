@@ -135,13 +135,13 @@ async def test_acquisitions_use_half_of_the_limit_on_requests_in_flight() -> Non
 
 @virtual_time
 async def test_one_timeout_fails_no_queued_caller_while_the_store_responds_to_others() -> None:
-    faults = Faults(SerialStore())
+    faults = Faults(store := SerialStore())
     faults.drop_replies(1)
-    results = await asyncio.gather(*(use_lock(faults, str(n), 0) for n in range(100)), return_exceptions=True)
-    assert results.count(None) == 99
+    await asyncio.gather(*(use_lock(faults, str(n), 0) for n in range(100)))
+    assert store.requests["acquire"] == 101
 
 
-@pytest.mark.parametrize(("wait", "limit"), [(0, 5), (5, 10)])
+@pytest.mark.parametrize(("wait", "limit"), [(0, 10), (5, 20)])
 @virtual_time
 async def test_queued_callers_fail_promptly_if_the_store_stops_answering(wait: float, limit: float) -> None:
     faults, elapsed = Faults(MemoryStore()), stopwatch()
@@ -203,15 +203,15 @@ async def test_timeouts_shrink_again_when_the_store_is_fast() -> None:
     elapsed = stopwatch()
     with pytest.raises(StoreUnavailable):
         await Elector(faults, "a").leader()
-    assert elapsed() == 2.1
+    assert elapsed() == 6.3  # 2.1 s, and twice as long for the second attempt
 
 
-@pytest.mark.parametrize(("ttl", "expected"), [(60, [5, 10, 10, 10]), (3, [1, 2, 2.4, 2.4])])
+@pytest.mark.parametrize(("ttl", "expected"), [(60, [5 + 10, 10 + 10]), (3, [1 + 2, 2.4 + 2.4])])
 @virtual_time
 async def test_timeouts_stop_growing_at_ten_seconds_or_at_the_deadline(ttl: float, expected: list[float]) -> None:
     faults, durations = Faults(MemoryStore()), []
     faults.partition()
-    for _ in range(4):
+    for _ in range(2):  # each call makes two attempts
         elapsed = stopwatch()
         with suppress(StoreUnavailable):
             await Elector(faults, "a", ttl=ttl).leader()

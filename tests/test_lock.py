@@ -20,6 +20,7 @@ from aioelect import (
     LeaseLost,
     NotAcquired,
     NotHeld,
+    Partitions,
     Semaphore,
     StoreRejected,
     StoreUnavailable,
@@ -365,8 +366,10 @@ async def test_caller_waits_at_most_two_seconds_for_a_release() -> None:
 
 @virtual_time
 async def test_lost_reply_to_a_release_is_not_reported_as_a_lost_lock() -> None:
-    async with FencedLock(faults := Faults(MemoryStore()), "a"):
+    seen = list[events.Event]()
+    async with FencedLock(faults := Faults(MemoryStore()), "a", listeners=[seen.append]):
         faults.drop_replies(1)
+    assert [type(event) for event in seen] == [events.Acquired, events.RequestFailed, events.Ended]
 
 
 @virtual_time
@@ -463,3 +466,53 @@ async def test_failed_acquisition_releases_a_permit_that_it_was_granted() -> Non
     with pytest.raises(StoreUnavailable):
         await Semaphore(faults, "a", permits=3, wait=5).acquire()
     assert not await store.names(timeout=1)
+
+
+@virtual_time
+async def test_holder_is_read_even_if_the_first_request_gets_no_answer() -> None:
+    lock = FencedLock(faults := Faults(MemoryStore()), "a", identity="pod-a")
+    assert await lock.holder() is None
+    async with lock as term:
+        faults.drop_replies(1)
+        elapsed = stopwatch()
+        assert (holder := await lock.holder()) and (holder.identity, holder.token) == ("pod-a", term.token)
+        assert elapsed() == 2.1
+
+
+def test_decorating_a_function_whose_body_would_not_run_under_the_lock_raises() -> None:
+    def plain() -> None: ...
+
+    async def generator() -> AsyncGenerator[None, None]:
+        yield
+
+    decorate: Any = FencedLock(MemoryStore(), "a")
+    with pytest.raises(ConfigurationError, match=r"use the lock from aioelect\.blocking"):
+        decorate(plain)
+    with pytest.raises(ConfigurationError, match="generator"):
+        decorate(generator)
+
+
+@virtual_time
+async def test_semaphore_takes_its_name_from_the_arguments_of_a_call() -> None:
+    store = MemoryStore()
+
+    @Semaphore(store, lambda tenant: f"api:{tenant}", permits=1)
+    async def call(tenant: str) -> bool:
+        return await is_held(store, "api:acme#0")
+
+    assert await call("acme")
+
+
+@pytest.mark.parametrize("name", ["ticket#0", "aioelect:partition:orders:7"])
+def test_name_that_could_collide_with_an_internal_one_is_rejected(name: str) -> None:
+    with pytest.raises(ConfigurationError, match="expected a name that doesn't"):
+        FencedLock(MemoryStore(), name)
+
+
+@virtual_time
+async def test_lock_is_independent_of_a_partition_and_a_permit_with_a_similar_name() -> None:
+    store = MemoryStore()
+    async with Partitions(store, "orders", count=1).running(forever) as partitions:
+        await asyncio.sleep(1)
+        async with FencedLock(store, "orders:0", wait=0) as lock, Semaphore(store, "orders:0", permits=1) as permit:
+            assert len({lock.resource, permit.resource, partitions.held[0].term.resource}) == 3

@@ -12,7 +12,7 @@ from typing import Any, Literal
 import anyio
 import pytest
 
-from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StoreRejected, StoreUnavailable, Term
+from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StoreRejected, StoreUnavailable, Term, events
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
@@ -39,11 +39,13 @@ async def test_deadline_counts_from_when_the_request_was_sent(faults: Faults, lo
 
 
 @virtual_time
-async def test_lock_survives_two_lost_renewal_replies(faults: Faults, lock: FencedLock) -> None:
-    async with lock:
+async def test_lock_survives_two_lost_renewal_replies(faults: Faults) -> None:
+    seen = list[events.Event]()
+    async with FencedLock(faults, "a", ttl=10, listeners=[seen.append]):
         faults.delay(0.6)
         faults.drop_replies(2)
         await asyncio.sleep(100)
+    assert [event.failures for event in seen if isinstance(event, events.RequestFailed)] == [1, 2]
 
 
 @virtual_time

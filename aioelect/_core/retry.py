@@ -2,13 +2,25 @@
 
 import logging
 import math
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from aioelect._core import timing
 from aioelect._core.event_log import log_throttled
 from aioelect._core.settings import Settings
 from aioelect._util import clock
-from aioelect.errors import StoreError, StoreRejected
-from aioelect.events import Request, RequestFailed
+from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect.events import RequestFailed, RequestType
+
+T = TypeVar("T")
+
+
+async def try_twice(read: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a failed read once, because a single connection or server may have died unnoticed."""
+    try:
+        return await read()
+    except StoreUnavailable:
+        return await read()
 
 
 class Retry:
@@ -21,7 +33,7 @@ class Retry:
 
     __slots__ = ("_persistent", "_reached", "_request", "_settings", "error", "failing_since", "failures")
 
-    def __init__(self, settings: Settings, request: Request, *, persistent: bool = False, reached: bool = False):
+    def __init__(self, settings: Settings, request: RequestType, *, persistent: bool = False, reached: bool = False):
         self.error: StoreError | None = None  # the error of the last request
         self.failures = 0  # consecutive failures
         self.failing_since = math.inf

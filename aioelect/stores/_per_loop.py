@@ -2,41 +2,14 @@
 
 import asyncio
 import weakref
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Generic, TypeVar
 
-from aioelect._util.tasks import Signal, spawn
+from aioelect._util.tasks import Signal, on_loop_shutdown, spawn
 
 T = TypeVar("T")
-
-_shutdown_hooks: set[AsyncGenerator[None, None]] = set()  # The event loop keeps only weak references to generators.
-
-
-def on_loop_shutdown(callback: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
-    """Await `callback` at the end of `asyncio.run()`, after all tasks have finished.
-
-    asyncio has no shutdown hook. A task can't be used instead, because all tasks are cancelled at the same time, while
-    some of them still need the connections to release their locks. This function therefore uses an async generator:
-    the loop closes unfinished generators after the last task has ended.
-
-    Returns:
-        A function that runs the callback early. Either way, the callback runs only once.
-    """
-
-    async def run_when_closed() -> AsyncGenerator[None, None]:
-        try:
-            yield
-        finally:
-            _shutdown_hooks.discard(generator)
-            await callback()
-
-    generator = run_when_closed()
-    _shutdown_hooks.add(generator)
-    with suppress(StopIteration):  # Advancing the generator to its `yield` registers it with the running loop.
-        generator.asend(None).send(None)
-    return generator.aclose
 
 
 class PerLoop(Generic[T]):

@@ -48,12 +48,11 @@ async def test_forked_child_holds_none_of_the_parents_locks(server: Server, befo
 
 async def test_release_in_a_forked_child_returns_false(server: Server) -> None:
     script = """
-        lock = FencedLock(url, "stock", ttl=60)
-        lock.acquire()
+        term = FencedLock(url, "stock", ttl=60).acquire()
         if (child := os.fork()) == 0:
-            os._exit(7 if lock.release() is False else 1)
+            os._exit(7 if term.release() is False else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
-        assert lock.release() is True
+        assert term.release() is True
     """
     await run(server, script)
 
@@ -205,10 +204,9 @@ async def test_process_exit_does_not_release_a_lock_that_is_in_use(server: Serve
 
 
 async def test_atexit_handler_can_release_a_lock(server: Server) -> None:
-    before = "import atexit, time; atexit.register(lambda: time.sleep(0.2) or lock.release())"
+    before = "import atexit, time; atexit.register(lambda: time.sleep(0.2) or term.release())"
     script = """
-        lock = FencedLock(url.replace("127.0.0.1", "localhost"), "stock", ttl=600)
-        lock.acquire()
+        term = FencedLock(url.replace("127.0.0.1", "localhost"), "stock", ttl=600).acquire()
     """
     await run(server, script, before)
     assert not is_held(server, "stock")
@@ -295,6 +293,7 @@ async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
 
         def on_signal(*_):
             signal.signal(signal.SIGINT, lambda *_: None)
+            interrupted.set()
             raise KeyboardInterrupt
 
         def interrupt(_):
@@ -309,9 +308,55 @@ async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
         try:
             FencedLock(url, "stock", ttl=600, {how}).acquire()
         except KeyboardInterrupt:
-            interrupted.set()
-        with FencedLock(url, "stock"):
+            sys.exit()
+        sys.exit("the call was not interrupted")
+    """
+    await run(server, script)
+    assert not is_held(server, "stock")
+
+
+@pytest.mark.parametrize(
+    "use",
+    ["with lock: pass", "lock(lambda: None)()", "term = lock.acquire(); term.release()"],
+    ids=["with", "@", "acquire"],
+)
+async def test_exception_from_a_signal_handler_at_any_line_leaves_no_lock_held(server: Server, use: str) -> None:
+    script = f"""
+        import aioelect, itertools
+        from aioelect.stores import MemoryStore
+
+        class TimeLimit(Exception):
             pass
+
+        def interrupt_at(step):
+            steps = itertools.count()
+
+            def trace(frame, event, _):
+                code = frame.f_code
+                is_ours = code.co_filename.startswith(aioelect.__path__[0]) or "base_events" in code.co_filename
+                # The interpreter runs signal handlers when a function starts, and after a call into C.
+                if is_ours and event in ("call", "c_return") and (code.co_name, event) != ("__exit__", "call"):
+                    if next(steps) == step:
+                        raise TimeLimit
+
+            sys.setprofile(trace)
+
+        lock = FencedLock(MemoryStore(), "stock", ttl=600, wait=0)
+        with lock:
+            pass
+        for step in itertools.count():
+            term = None
+            try:
+                interrupt_at(step)
+                {use}
+                sys.setprofile(None)
+                break
+            except TimeLimit:
+                if term and term.is_valid:  # only the very start of release() may be interrupted without effect
+                    term.release()
+            with lock:
+                pass
+        assert step > 20, step
     """
     await run(server, script)
 

@@ -1,0 +1,94 @@
+"""Terms from `acquire()`, whose code we can't cancel, and leases that are left to expire."""
+
+import asyncio
+import textwrap
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+
+from aioelect import ConfigurationError, Elector, FencedLock, Lease, events
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.processes import Child
+from support.servers import Server
+from support.virtual import is_held, stopwatch
+
+WEEK = 7 * 86400
+
+
+@virtual_time
+async def test_lease_that_is_left_alone_lasts_its_whole_ttl_and_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    lease = Lease(MemoryStore(), "a", ttl=WEEK)
+    assert await lease.try_acquire()
+    await asyncio.sleep(WEEK - 1)
+    assert await lease.try_acquire() is None
+    await asyncio.sleep(2)
+    assert await lease.try_acquire()
+    assert not caplog.records
+
+
+@virtual_time
+async def test_lease_is_requested_from_the_store_while_this_process_holds_it() -> None:
+    lease = Lease(store := MemoryStore(), "a", ttl=WEEK)
+    term = await lease.acquire()
+    assert await store.force_release("a", term.token, timeout=1)
+    assert await lease.try_acquire()
+
+
+def test_lease_survives_its_process(server: Server) -> None:
+    script = """
+        import asyncio
+        from aioelect import Lease
+        assert asyncio.run(Lease(sys.argv[1], "report", ttl=31 * 86400).try_acquire())
+    """
+    with Child(textwrap.dedent(script), [server.url]) as child:
+        assert (asyncio.run(child.exited(50)), child.stderr) == (0, "")
+    assert server.call("TTL", "aioelect:{report}") > 30 * 86400
+
+
+@pytest.mark.parametrize(("make", "days"), [(Lease, 32), (FencedLock, 2)])
+def test_only_a_lease_may_last_up_to_a_month(make: Callable[..., object], days: int) -> None:
+    with pytest.raises(ConfigurationError, match="at most"):
+        make(MemoryStore(), "a", ttl=timedelta(days=days))
+
+
+@virtual_time
+async def test_lost_term_keeps_its_lock_in_the_store_but_not_its_place_in_the_process() -> None:
+    faults, elapsed = Faults(MemoryStore()), stopwatch()
+    lock = FencedLock(faults, "a", ttl=10)
+    term = await lock.acquire()
+    faults.fail_next(1000, request="renew")
+    async with lock:
+        assert elapsed() == 10 and not term.is_valid
+
+
+@virtual_time
+async def test_lost_leadership_without_a_work_function_is_left_to_expire() -> None:
+    faults = Faults(store := MemoryStore())
+    async with Elector(faults, "a", ttl=10) as elector:
+        term = await elector.wait_elected()
+        faults.fail_next(1000, request="renew")
+        await asyncio.sleep(9)
+        assert not term.is_valid
+        assert (holder := await store.holder("a", timeout=1)) and holder.token == term.token
+
+
+@virtual_time
+async def test_explicit_release_of_a_lost_term_is_sent() -> None:
+    term = await Lease(store := MemoryStore(), "a", ttl=10).acquire()
+    await asyncio.sleep(9)
+    assert await is_held(store)
+    assert await term.release() is False
+    assert not await is_held(store)
+
+
+@virtual_time
+async def test_release_after_the_expiry_is_reported_once_and_spares_the_next_holder() -> None:
+    seen = list[events.Event]()
+    lease = Lease(store := MemoryStore(), "a", ttl=10, listeners=[seen.append])
+    term = await lease.acquire()
+    await asyncio.sleep(11)
+    await lease.acquire()
+    assert [await term.release(), await term.release()] == [False, False]
+    assert await is_held(store)
+    assert [event for event in seen if isinstance(event, events.AlreadyLost)] == [events.AlreadyLost("a", "lock", term)]

@@ -1,0 +1,92 @@
+"""Releases that fail at first, and are retried in the background."""
+
+import asyncio
+
+import pytest
+
+from aioelect import FencedLock, Lease, aclose, events
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.servers import Server
+from support.virtual import is_held, stopwatch
+from support.wait import eventually
+
+
+@virtual_time
+async def test_release_is_retried_after_its_caller_has_returned() -> None:
+    faults, elapsed = Faults(store := MemoryStore()), stopwatch()
+    async with FencedLock(faults, "a", ttl=600):
+        faults.fail_next(1000)
+    await asyncio.sleep(20)
+    assert elapsed() == 22 and await is_held(store)
+    faults.heal()
+    await asyncio.sleep(5)
+    assert not await is_held(store)
+
+
+async def test_release_succeeds_after_a_failover(own_server: Server) -> None:
+    failures = list[events.Event]()
+    term = await FencedLock(own_server.url, "a", ttl=600, listeners=[failures.append]).acquire()
+    own_server.call("REPLICAOF", "127.0.0.1", 1)
+    releasing = asyncio.create_task(term.release())
+    await eventually(lambda: sum(isinstance(event, events.RequestFailed) for event in failures) > 3, 30)
+    own_server.call("REPLICAOF", "NO", "ONE")
+    await eventually(lambda: not own_server.call("EXISTS", "aioelect:{a}"), 30)
+    await releasing
+
+
+@pytest.mark.parametrize(("ttl", "period"), [(20, 20), (600, 60)])
+@virtual_time
+async def test_retries_back_off_and_end_with_the_ttl_or_after_a_minute(ttl: float, period: float) -> None:
+    faults, elapsed, times = Faults(MemoryStore()), stopwatch(), list[float]()
+    async with FencedLock(faults, "a", ttl=ttl, listeners=[lambda _: times.append(elapsed())]):
+        faults.fail_next(1000)
+    await asyncio.sleep(600)
+    assert period - 5 <= times[-1] <= period + 5 and len(times) < 40
+
+
+@virtual_time
+async def test_aclose_gives_up_a_failing_release_after_two_seconds() -> None:
+    faults = Faults(store := MemoryStore())
+    async with FencedLock(faults, "a", ttl=600):
+        faults.partition()
+    elapsed = stopwatch()
+    await aclose(faults)
+    assert elapsed() == 2
+    faults.heal()
+    await asyncio.sleep(60)
+    assert await is_held(store)
+
+
+@pytest.mark.parametrize("released", ["before", "during"])
+def test_failing_release_delays_the_end_of_the_loop_by_two_seconds_at_most(released: str) -> None:
+    faults, times, tasks = Faults(MemoryStore()), list[float](), []
+
+    async def hold() -> None:
+        async with FencedLock(faults, "a", ttl=600, listeners=[lambda _: times.append(loop().time())]):
+            faults.fail_next(1000)
+            await asyncio.sleep(0 if released == "before" else 100)
+
+    @virtual_time
+    async def main() -> None:
+        tasks.append(asyncio.create_task(hold()))
+        await asyncio.sleep(3)
+
+    loop = asyncio.get_running_loop
+    main()
+    assert len(times) > 5 and times[-1] - times[0] <= 5.01
+
+
+@virtual_time
+async def test_late_retry_leaves_the_next_task_of_the_process_first_in_the_queue() -> None:
+    faults = Faults(store := MemoryStore())
+    ours = FencedLock(faults, "a", ttl=600, identity="ours")
+    term = await ours.acquire()
+    faults.drop_replies(6, request="release")
+    releasing = asyncio.create_task(term.release())
+    await asyncio.sleep(0.1)
+    await Lease(store, "a", ttl=600).acquire()
+    waiting = [asyncio.create_task(ours.acquire())]
+    await asyncio.sleep(0.1)
+    waiting.append(asyncio.create_task(FencedLock(store, "a", ttl=600, identity="later").acquire()))
+    await asyncio.sleep(60)
+    assert await releasing and await store.waiters("a", timeout=1) == ["ours", "later"]
