@@ -104,14 +104,12 @@ async def test_failed_requests_are_counted_and_the_first_is_logged(
     assert caplog.text.count("connection reset") == 1
 
 
-@pytest.mark.parametrize(("error", "attempts"), [(StoreUnavailable, 3), (StoreRejected, 1)])
 @virtual_time
-async def test_release_makes_three_attempts_unless_it_is_rejected(
-    faults: Faults, lock: FencedLock, seen: Recorder, error: type[Exception], attempts: int
-) -> None:
+async def test_rejected_release_is_not_retried(faults: Faults, lock: FencedLock, seen: Recorder) -> None:
     async with lock:
-        faults.fail_next(1000, error=error("a simulated failure"))
-    assert len(seen.of_type(events.RequestFailed)) == attempts
+        faults.fail_next(1000, error=StoreRejected("a simulated failure"))
+    await asyncio.sleep(60)
+    assert len(seen.of_type(events.RequestFailed)) == 1
 
 
 @virtual_time

@@ -15,6 +15,7 @@ import aioelect
 ROOT = Path(__file__).parents[1]
 WITHOUT_EXTRAS = [
     "blocking",
+    "blocking.redispy",
     "errors",
     "events",
     "fencing",
@@ -55,8 +56,8 @@ def test_core_modules_can_be_imported_without_extras() -> None:
     script = f"""
 import sys
 sys.modules.update(dict.fromkeys({OPTIONAL.split()}))
-from aioelect import {", ".join(WITHOUT_EXTRAS)}
-stores.EtcdStore
+import {", ".join(f"aioelect.{name}" for name in WITHOUT_EXTRAS)}
+aioelect.stores.EtcdStore
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert done.stderr.endswith("install aioelect with the extra [etcd]\n"), done.stderr

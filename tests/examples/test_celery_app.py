@@ -1,0 +1,20 @@
+"""examples/celery_app.py."""
+
+import os
+import re
+import sys
+
+import pytest
+
+from support.commands import EXAMPLES, Shell
+
+
+@pytest.mark.full
+@pytest.mark.timeout(150)
+async def test_tasks_exclude_each_other_on_a_prefork_worker(shell: Shell) -> None:
+    path = os.pathsep.join([str(EXAMPLES), *sys.path])
+    command = "-m celery -A celery_app worker --pool prefork --concurrency 4"
+    shell.start(sys.executable, *command.split(), PYTHONPATH=path)
+    example = shell.example("celery_app.py")
+    assert await example.exited(140) == 0
+    assert re.fullmatch(r"paid: 80\nindexing on \S+, so a second task is skipped\npages imported: 3\n", example.out)
