@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, FencedLock, Lease, events
+from aioelect import ConfigurationError, Elector, FencedLock, Lease, StoreUnavailable, events
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.processes import Child
 from support.servers import Server
@@ -92,3 +92,15 @@ async def test_release_after_the_expiry_is_reported_once_and_spares_the_next_hol
     assert [await term.release(), await term.release()] == [False, False]
     assert await is_held(store)
     assert [event for event in seen if isinstance(event, events.AlreadyLost)] == [events.AlreadyLost("a", "lock", term)]
+
+
+@virtual_time
+async def test_grant_that_nobody_received_is_undone_after_a_short_outage() -> None:
+    faults = Faults(store := MemoryStore())
+    faults.drop_replies(1)
+    faults.fail_next(10)
+    with pytest.raises(StoreUnavailable):
+        await Lease(faults, "a", ttl=WEEK).try_acquire()
+    assert await is_held(store)
+    await asyncio.sleep(60)
+    assert not await is_held(store)

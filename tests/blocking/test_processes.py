@@ -315,14 +315,19 @@ async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
     assert not is_held(server, "stock")
 
 
-@pytest.mark.parametrize(
-    "use",
-    ["with lock: pass", "lock(lambda: None)()", "term = lock.acquire(); term.release()"],
-    ids=["with", "@", "acquire"],
-)
+USES = {
+    "with": "with lock: pass",
+    "decorator": "lock(lambda: None)()",
+    "acquire": "term = lock.acquire(); term.release()",
+    "redis-py": "with redis_lock: pass",
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
 async def test_exception_from_a_signal_handler_at_any_line_leaves_no_lock_held(server: Server, use: str) -> None:
     script = f"""
-        import aioelect, itertools
+        import aioelect, itertools, redis
+        from aioelect.blocking.redispy import Lock
         from aioelect.stores import MemoryStore
 
         class TimeLimit(Exception):
@@ -333,7 +338,7 @@ async def test_exception_from_a_signal_handler_at_any_line_leaves_no_lock_held(s
 
             def trace(frame, event, _):
                 code = frame.f_code
-                is_ours = code.co_filename.startswith(aioelect.__path__[0]) or "base_events" in code.co_filename
+                is_ours = any(part in code.co_filename for part in (aioelect.__path__[0], "base_events", "redis/lock"))
                 # The interpreter runs signal handlers when a function starts, and after a call into C.
                 if is_ours and event in ("call", "c_return") and (code.co_name, event) != ("__exit__", "call"):
                     if next(steps) == step:
@@ -342,7 +347,8 @@ async def test_exception_from_a_signal_handler_at_any_line_leaves_no_lock_held(s
             sys.setprofile(trace)
 
         lock = FencedLock(MemoryStore(), "stock", ttl=600, wait=0)
-        with lock:
+        redis_lock = Lock(redis.Redis.from_url(url), "stock", timeout=600, blocking=False)
+        with lock, redis_lock:
             pass
         for step in itertools.count():
             term = None
@@ -354,7 +360,7 @@ async def test_exception_from_a_signal_handler_at_any_line_leaves_no_lock_held(s
             except TimeLimit:
                 if term and term.is_valid:  # only the very start of release() may be interrupted without effect
                     term.release()
-            with lock:
+            with lock, redis_lock:
                 pass
         assert step > 20, step
     """
@@ -377,3 +383,16 @@ async def test_locks_and_electors_work_without_unix_clocks_and_fork(server: Serv
             term.check()
     """
     await run(server, script, as_on_windows)
+
+
+async def test_forked_child_that_exits_a_redis_py_block_leaves_the_lock_to_its_parent(server: Server) -> None:
+    script = """
+        import logging, redis
+        from aioelect.blocking.redispy import Lock
+        logging.disable()
+        with Lock(redis.Redis.from_url(url), "stock") as lock:
+            if (child := os.fork()) == 0:
+                sys.exit(7)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7 and lock.owned()
+    """
+    await run(server, script)
