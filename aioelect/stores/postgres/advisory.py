@@ -5,34 +5,32 @@ Each held lock has its own database session (connection), and is released when t
 
 import asyncio
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import asyncpg
 
+from aioelect._core import timing
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
-from aioelect.errors import StoreRejected
+from aioelect.errors import ConfigurationError, StoreRejected
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.postgres.background import result_of
-from aioelect.stores.postgres.database import POOL_SIZE, Database
+from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.diagnosis import diagnose_advisory_locks
-from aioelect.stores.postgres.dsn import connect_arguments
+from aioelect.stores.postgres.dsn import Hosts, parse_dsn
 from aioelect.stores.postgres.errors import translated
-from aioelect.stores.postgres.pool import Pool
+from aioelect.stores.postgres.pool import Pool, result_of
 
+_POOL_SIZE = 6
 _CHANNEL = "aioelect.advisory"
 _WANTED = "aioelect.wanted"
 # After releasing a lock that has waiters, a process waits this many seconds before it tries to acquire the lock again.
 _REACQUIRE_DELAY = 0.25
 
-# If $2 is true, this query also notifies the holder that another instance is waiting. The second notification is for
-# holders that run version 0.2, which listen on one channel per key.
+# If $2 is true, this query also notifies the holder that another instance is waiting.
 _HOLDER = """
-    SELECT application_name, backend_start,
-        CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END,
-        CASE WHEN $2 THEN pg_notify('aioelect.wanted.' || $1::bigint, '') END
+    SELECT application_name, backend_start, CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END
     FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = $1
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -65,7 +63,8 @@ class AdvisoryStore:
         options: keyword arguments for `asyncpg.connect()`.
 
     Raises:
-        ConfigurationError: If an argument is invalid, or the URL has a security option that asyncpg can't enforce.
+        ConfigurationError: an argument is invalid or unknown, or the URL has a security option that asyncpg can't
+            enforce.
 
     Examples:
         >>> store = AdvisoryStore("postgresql://localhost/app")
@@ -73,9 +72,14 @@ class AdvisoryStore:
     """
 
     def __init__(self, dsn: str, *, prefix: str = "aioelect", **options: object) -> None:
-        arguments = connect_arguments(dsn, options)
+        hosts, limit = parse_dsn(dsn, options)
+        if limit is not None:
+            message = (
+                "dsn: AdvisoryStore needs a connection per lock: remove max_connections, or use PostgresStore"
+            )
+            raise ConfigurationError(message, reason="dsn")
         self._prefix = validation.name("prefix", prefix)
-        self._databases = PerLoop(partial(_AdvisoryDatabase, arguments), _AdvisoryDatabase.aclose)
+        self._databases = PerLoop(partial(_AdvisoryDatabase, hosts), _AdvisoryDatabase.aclose)
         self._sessions: dict[Claim, _Session] = {}
         self._reacquire_after: dict[str, float] = {}
 
@@ -85,7 +89,12 @@ class AdvisoryStore:
     @property
     def max_in_flight(self) -> int:
         """The size of the connection pool. Renewals don't use the pool, because each lock has its own connection."""
-        return POOL_SIZE
+        return _POOL_SIZE
+
+    def check_ttl(self, ttl: float) -> None:
+        if ttl > timing.MAX_TTL:
+            expected = "at most 24 hours, since an advisory lock ends with its process: use PostgresStore"
+            raise validation.invalid_argument("ttl", ttl, expected)
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         if claim.metadata not in (None, "{}"):
@@ -182,9 +191,9 @@ class _AdvisoryDatabase(Database):
     If an attempt times out while its session is still connecting, the session is kept for the next attempt.
     """
 
-    def __init__(self, arguments: Mapping[str, object]) -> None:
-        super().__init__(arguments, _CHANNEL)
-        self.unused_sessions = Pool(partial(self.connect, self._set_up_session), POOL_SIZE)
+    def __init__(self, hosts: Hosts) -> None:
+        super().__init__(hosts, _POOL_SIZE, _CHANNEL)
+        self.unused_sessions = Pool(partial(self.connect, self._set_up_session), _POOL_SIZE)
         self.sessions: dict[asyncpg.Connection, _Session] = {}
 
     async def aclose(self) -> None:
@@ -236,11 +245,11 @@ class _Session:
                     async with self._busy:
                         pass
                     await asyncio.sleep(timeout / 100)
-                await result_of(self._database.background.start(self._execute("SELECT")))
+                await result_of(self._database.background.spawn(self._execute("SELECT")))
         self.end_in(self._claim.ttl)
 
     async def unlock(self, timeout: float) -> None:
-        request = self._database.background.start(self._execute(self._notify_if("pg_advisory_unlock")))
+        request = self._database.background.spawn(self._execute(self._notify_if("pg_advisory_unlock")))
         request.add_done_callback(lambda _: self._connection.terminate())
         self.end_in(timeout)
         with translated(self._claim.name):

@@ -13,7 +13,7 @@ _SETTINGS = """
         current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS allowed,
         (SELECT sum(numbackends) FROM pg_stat_database) AS used
 """
-_CONNECTIONS_PER_INSTANCE = 9  # the number that a `PostgresStore` opens under load
+_CONNECTIONS_PER_INSTANCE = 5  # the three of a `PostgresStore`, and a spare each for requests and renewals
 
 
 async def diagnose_tables(database: Database, timeout: float) -> list[Finding]:

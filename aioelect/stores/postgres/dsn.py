@@ -4,11 +4,18 @@ asyncpg sends every option that it doesn't recognize to the server as a setting,
 settings. An option that isn't listed here therefore either takes effect or causes an error, and is never ignored.
 """
 
+import inspect
+import itertools
 import ssl
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from urllib.parse import parse_qs, urlencode
 
+import asyncpg
+
 from aioelect.errors import ConfigurationError
+
+Hosts = Sequence[Mapping[str, object]]
+"""The keyword arguments for `asyncpg.connect()`, once for each host."""
 
 # Driver and socket options that are ignored, because the store has its own timeouts and replaces dead connections.
 _IGNORED = {
@@ -43,8 +50,9 @@ _UNSUPPORTED: dict[str, tuple[tuple[str, ...], str]] = {
 }
 
 
-def connect_arguments(dsn: object, options: Mapping[str, object]) -> dict[str, object]:
-    """Return the arguments for `asyncpg.connect()`. The keyword `options` take precedence over those in the URL."""
+def parse_dsn(dsn: object, options: Mapping[str, object]) -> tuple[Hosts, int | None]:
+    """Return the hosts, and the URL's `max_connections`. The keyword `options` take precedence over the URL's."""
+    _reject_unknown(options)
     scheme, _, rest = dsn.partition("://") if isinstance(dsn, str) else ("", "", "")
     if scheme.partition("+")[0] not in ("postgresql", "postgres"):  # SQLAlchemy's URLs name a driver after the "+"
         raise _invalid("expected a URL string such as 'postgresql://user@host/database'")
@@ -60,7 +68,32 @@ def connect_arguments(dsn: object, options: Mapping[str, object]) -> dict[str, o
     for name in "statement_cache_size", "prepared_statement_cache_size":
         if _pop_number(query, name) == 0:
             arguments["statement_cache_size"] = 0
-    return {"dsn": f"postgresql://{address}?{urlencode(query)}", **arguments, **options}
+    limit = query.pop("max_connections", None)
+    if limit is not None and not limit.isdecimal():
+        raise _invalid("the option max_connections must be an integer")
+    hosts = [{"dsn": url, **arguments, **options} for url in _url_per_host(address, query)]
+    return hosts, None if limit is None else int(limit)
+
+
+def _reject_unknown(options: Mapping[str, object]) -> None:
+    for name in sorted(options.keys() - inspect.signature(asyncpg.connect).parameters.keys()):
+        advice = "pass prefix= instead" if name == "schema" else "it is not an argument of asyncpg.connect() either"
+        raise ConfigurationError(f"the store has no argument {name!r}: {advice}", reason=name)
+
+
+def _url_per_host(address: str, query: dict[str, str]) -> list[str]:
+    authority, _, database = address.partition("/")
+    login, at, listed = authority.rpartition("@")
+    if listed:
+        return [f"postgresql://{login}{at}{host}/{database}?{urlencode(query)}" for host in listed.split(",")]
+    # The hosts may also be options, with one port for all of them or a port for each. asyncpg ignores empty options.
+    hosts, ports = query.get("host", "").split(","), query.get("port", "").split(",")
+    if len(ports) not in (1, len(hosts)):
+        raise _invalid("the option port must list either one port, or a port for each host")
+    return [
+        f"postgresql://{address}?{urlencode({**query, 'host': host, 'port': port})}"
+        for host, port in zip(hosts, itertools.cycle(ports))
+    ]
 
 
 def _parse_query(query_string: str) -> dict[str, str]:
