@@ -74,9 +74,7 @@ class AdvisoryStore:
     def __init__(self, dsn: str, *, prefix: str = "aioelect", **options: object) -> None:
         hosts, limit = parse_dsn(dsn, options)
         if limit is not None:
-            message = (
-                "dsn: AdvisoryStore needs a connection per lock: remove max_connections, or use PostgresStore"
-            )
+            message = "dsn: AdvisoryStore needs a connection per lock: remove max_connections, or use PostgresStore"
             raise ConfigurationError(message, reason="dsn")
         self._prefix = validation.name("prefix", prefix)
         self._databases = PerLoop(partial(_AdvisoryDatabase, hosts), _AdvisoryDatabase.aclose)

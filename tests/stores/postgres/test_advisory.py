@@ -41,6 +41,18 @@ async def test_pgbouncer_is_rejected(postgres: str, shared: int) -> None:
         assert not holders(postgres)
 
 
+def test_ttl_above_24_hours_is_rejected() -> None:
+    store = AdvisoryStore("postgresql://host/app")
+    store.check_ttl(86400)
+    with pytest.raises(ConfigurationError, match="PostgresStore"):
+        store.check_ttl(86401)
+
+
+def test_connection_limit_is_rejected() -> None:
+    with pytest.raises(ConfigurationError, match="max_connections"):
+        AdvisoryStore("postgresql://host/app?max_connections=5")
+
+
 async def test_lost_connection_cancels_the_work_immediately(postgres: str) -> None:
     with pytest.raises(LeaseLost):
         async with asyncio.timeout(TIMEOUT), FencedLock(AdvisoryStore(postgres), "a", ttl=LONG):

@@ -38,7 +38,7 @@ async def test_role_without_privileges_sees_the_state_of_the_server(make_postgre
     async def replication_is_synchronous() -> bool:
         return (await severities(store))["replicas"] == "ok"
 
-    server = make_postgres(fsync="on", max_connections=10)
+    server = make_postgres(fsync="on", max_connections=7)
     execute(server.url, "CREATE USER app")
     store = PostgresStore(server.url, user="app")
     with psycopg.connect(server.url, replication="true", autocommit=True):  # The server counts this as a standby.

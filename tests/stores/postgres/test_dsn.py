@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from aioelect import ConfigurationError, FencedLock, StoreError
+from aioelect import ConfigurationError, FencedLock, StoreError, StoreRejected
 from aioelect.stores import AdvisoryStore, PostgresStore
 from support.postgres import Postgres, execute
 from support.proxy import Proxy
@@ -40,6 +40,32 @@ async def test_settings_reach_the_server(postgres: str) -> None:
 async def test_each_repeated_host_is_tried(shared_postgres: Postgres, postgres: str) -> None:
     database = postgres.rpartition("/")[2]
     await connect(f"postgresql+psycopg://postgres@/{database}?host=127.0.0.1:{shared_postgres.port}&host=127.0.0.1:1")
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "127.0.0.1:{frozen},127.0.0.1:{healthy}/{database}",
+        "/{database}?host=127.0.0.1:{frozen}&host=127.0.0.1:{healthy}",
+        "/{database}?host=127.0.0.1,127.0.0.1&port={frozen},{healthy}",
+    ],
+)
+async def test_frozen_host_is_skipped(shared_postgres: Postgres, postgres: str, address: str) -> None:
+    async with Proxy(shared_postgres, raw=True) as proxy:
+        proxy.black_hole()
+        address = address.format(frozen=proxy.port, healthy=shared_postgres.port, database=postgres.rpartition("/")[2])
+        async with FencedLock(PostgresStore(f"postgresql://postgres@{address}"), "a", ttl=300, wait=0):
+            assert proxy.accepted
+
+
+async def test_rejection_by_one_host_is_reported_although_another_is_down(shared_postgres: Postgres) -> None:
+    with pytest.raises(StoreRejected, match="nobody"):
+        await connect(f"postgresql://nobody@127.0.0.1:1,127.0.0.1:{shared_postgres.port},127.0.0.1:2/postgres")
+
+
+async def test_unknown_option_is_named(postgres: str) -> None:
+    with pytest.raises(StoreRejected, match=r"pool_size.*remove that option"):
+        await connect(f"{postgres}?pool_size=5")
 
 
 async def test_connect_timeout_limits_an_attempt(shared_postgres: Postgres) -> None:
@@ -92,6 +118,8 @@ async def test_certificate_is_verified_if_the_url_requires_it(
         "ssl=true&sslmode=prefer",
         "sslrootcert=system&sslmode=require",
         "connect_timeout=soon",
+        "max_connections=2",
+        "max_connections=many",
     ],
 )
 def test_option_that_cannot_be_honoured_raises(option: str) -> None:

@@ -1,11 +1,13 @@
 """Both stores keep working when the server is busy or slow, and their cost doesn't grow with more instances."""
 
 import asyncio
+import selectors
 from collections.abc import AsyncIterator, Callable
+from unittest.mock import Mock
 
 import pytest
 
-from aioelect import Elector, FencedLock, Lease, Semaphore
+from aioelect import Elector, FencedLock, Lease, Semaphore, StoreUnavailable
 from aioelect.stores import AdvisoryStore, Claim, PostgresStore, Store
 from support.pgbouncer import via
 from support.postgres import Postgres, execute, hanging, sessions
@@ -51,6 +53,53 @@ async def test_held_lock_survives_a_burst_of_acquisitions(
     async with FencedLock(store, "held") as term:
         await asyncio.gather(*(hold(FencedLock(store, str(n))) for n in range(burst)))
         await term.renew()
+
+
+@pytest.mark.parametrize(("option", "argument", "limit"), [("", None, 3), ("5", None, 5), ("5", 4, 4)])
+async def test_load_uses_no_more_connections_than_the_limit(
+    url: str, proxy: Proxy, option: str, argument: int | None, limit: int
+) -> None:
+    store = PostgresStore(f"{url}?max_connections={option}" if option else url, max_connections=argument)
+    async with Elector(store, "leader", ttl=LONG) as elector:
+        term = await elector.wait_elected()
+        await asyncio.gather(term.renew(), *(hold(FencedLock(store, str(n), ttl=LONG)) for n in range(50)))
+        await eventually(lambda: proxy.accepted >= limit, TIMEOUT)
+    assert proxy.accepted == limit
+
+
+async def test_silent_connection_gets_one_spare_until_it_responds(url: str, proxy: Proxy) -> None:
+    store = PostgresStore(url)
+    await store.holder("a", timeout=TIMEOUT)
+    silence = proxy.reply(connection=0).hold()
+    with pytest.raises(StoreUnavailable):
+        await store.holder("a", timeout=0.2)
+    await asyncio.gather(*(store.holder("a", timeout=TIMEOUT) for _ in range(10)))
+    assert proxy.connections == [0, 1]
+    silence.release()
+    await eventually(lambda: len(proxy.connections) == 1, 9)  # sooner than the store closes a silent connection
+
+
+async def test_silent_spare_is_replaced_too(url: str, proxy: Proxy) -> None:
+    store = PostgresStore(url)
+    await store.holder("a", timeout=TIMEOUT)
+    for connection in range(3):
+        proxy.reply(connection=connection).hold()
+        with pytest.raises(StoreUnavailable):
+            await store.holder("a", timeout=0.5)
+        await store.holder("a", timeout=4)
+        await eventually(lambda: len(proxy.connections) <= 2, TIMEOUT)
+
+
+async def test_uncontended_lock_takes_eight_iterations_of_the_event_loop(
+    postgres: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = FencedLock(PostgresStore(postgres), "a", ttl=LONG)
+    async with lock as term:
+        await term.renew()
+    polls = Mock(wraps=selectors.DefaultSelector.select)
+    monkeypatch.setattr(selectors.DefaultSelector, "select", lambda *args: polls(*args))
+    await hold(lock, times=50)
+    assert 0 < polls.call_count / 50 < 10  # `hold()` adds one
 
 
 async def test_thousand_locks_can_be_acquired_and_released_concurrently(postgres: str) -> None:
@@ -113,7 +162,7 @@ async def test_leader_keeps_its_term_when_the_server_becomes_slow(
         proxy.clear()
         holder = await store.holder("leader", timeout=TIMEOUT)
         assert holder and before and holder.token == before.token
-    assert proxy.accepted <= 12
+    assert proxy.accepted <= (8 if store_class is PostgresStore else 12)
 
 
 async def test_many_locks_are_kept_when_the_server_becomes_slow(url: str, proxy: Proxy) -> None:
