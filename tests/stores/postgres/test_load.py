@@ -1,9 +1,9 @@
 """Both stores keep working when the server is busy or slow, and their cost doesn't grow with more instances."""
 
 import asyncio
-import selectors
 from collections.abc import AsyncIterator, Callable
-from unittest.mock import Mock
+from selectors import DefaultSelector
+from unittest.mock import patch
 
 import pytest
 
@@ -90,16 +90,13 @@ async def test_silent_spare_is_replaced_too(url: str, proxy: Proxy) -> None:
         await eventually(lambda: len(proxy.connections) <= 2, TIMEOUT)
 
 
-async def test_uncontended_lock_takes_eight_iterations_of_the_event_loop(
-    postgres: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_uncontended_lock_takes_eight_iterations_of_the_event_loop(postgres: str) -> None:
     lock = FencedLock(PostgresStore(postgres), "a", ttl=LONG)
     async with lock as term:
         await term.renew()
-    polls = Mock(wraps=selectors.DefaultSelector.select)
-    monkeypatch.setattr(selectors.DefaultSelector, "select", lambda *args: polls(*args))
-    await hold(lock, times=50)
-    assert 0 < polls.call_count / 50 < 10  # `hold()` adds one
+    with patch.object(DefaultSelector, "select", autospec=True, side_effect=DefaultSelector.select) as select:
+        await hold(lock, times=50)
+    assert 0 < select.call_count / 50 < 10  # `hold()` adds one
 
 
 async def test_thousand_locks_can_be_acquired_and_released_concurrently(postgres: str) -> None:
