@@ -43,9 +43,9 @@ async def test_pgbouncer_is_rejected(postgres: str, shared: int) -> None:
 
 def test_ttl_above_24_hours_is_rejected() -> None:
     store = AdvisoryStore("postgresql://host/app")
-    store.check_ttl(86400)
+    Lease(store, "a", ttl=86400)
     with pytest.raises(ConfigurationError, match="PostgresStore"):
-        store.check_ttl(86401)
+        Lease(store, "a", ttl=86401)
 
 
 def test_connection_limit_is_rejected() -> None:
