@@ -60,11 +60,20 @@ async def test_load_uses_no_more_connections_than_the_limit(
     url: str, proxy: Proxy, option: str, argument: int | None, limit: int
 ) -> None:
     store = PostgresStore(f"{url}?max_connections={option}" if option else url, max_connections=argument)
-    async with Elector(store, "leader", ttl=LONG) as elector:
-        term = await elector.wait_elected()
-        await asyncio.gather(term.renew(), *(hold(FencedLock(store, str(n), ttl=LONG)) for n in range(50)))
+    claims = [Claim(f"lock-{n}", f"{n:032x}", LONG, "pod", f"{n:016x}") for n in range(50)]
+    with store.watch("a", lambda _: None):
+        await asyncio.gather(*(store.acquire(claim, queue=False, timeout=TIMEOUT) for claim in claims))
+        await asyncio.gather(*(store.renew(claim, timeout=TIMEOUT) for claim in claims))
         await eventually(lambda: proxy.accepted >= limit, TIMEOUT)
     assert proxy.accepted == limit
+
+
+async def test_silent_connection_fails_no_caller_even_without_waiting(url: str, proxy: Proxy) -> None:
+    store = PostgresStore(url)
+    await store.holder("a", timeout=TIMEOUT)
+    silence = proxy.request(connection=0).hold()
+    await asyncio.gather(*(hold(FencedLock(store, str(n), wait=0)) for n in range(20)))
+    assert silence.hits
 
 
 async def test_silent_connection_gets_one_spare_until_it_responds(url: str, proxy: Proxy) -> None:
