@@ -11,6 +11,7 @@ import pytest
 from aioelect import ConfigurationError, Elector, FencedLock, LeaseLost, NotHeld, Term, UsageError
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, is_held, stopwatch
+from support.wait import eventually
 
 
 @pytest.fixture
@@ -223,6 +224,19 @@ async def test_threads_do_not_wait_for_each_other(faults: Faults) -> None:
     barrier = threading.Barrier(33)  # asyncio's default executor has at most 32 threads
     async with FencedLock(faults, "a", ttl=600) as term:
         await asyncio.gather(*(term.to_thread(barrier.wait, 20) for _ in range(barrier.parties)))
+
+
+async def test_a_limited_number_of_idle_threads_stay_and_are_reused() -> None:
+    barrier = threading.Barrier(300)
+
+    def meet() -> threading.Thread:
+        barrier.wait(50)
+        return threading.current_thread()
+
+    async with FencedLock(MemoryStore(), "a", ttl=60) as term:
+        threads = await asyncio.gather(*(term.to_thread(meet) for _ in range(barrier.parties)))
+        await eventually(lambda: sum(thread.is_alive() for thread in threads) <= 32)
+        assert await term.to_thread(threading.current_thread) in threads
 
 
 @virtual_time
