@@ -23,8 +23,9 @@ class Child:
     command shortly after the first deadline.
     """
 
-    def __init__(self, command: Sequence[str], ttl: float) -> None:
+    def __init__(self, command: Sequence[str], ttl: float, shutdown_timeout: float) -> None:
         self._command = command
+        self._shutdown_timeout = shutdown_timeout
         # The seconds from SIGTERM to SIGKILL. A term's deadline is 0.2 ttl before its lock expires, so the command is
         # killed before another instance can acquire the lock.
         self._grace = ttl / 10
@@ -32,7 +33,6 @@ class Child:
         self._control: socket.socket | None = None
         self._group: int | None = None
         self._interrupted = False
-        self._suspending = False
 
     @property
     def started(self) -> bool:
@@ -48,7 +48,6 @@ class Child:
         # After an error, the socket is closed first. The supervisor then kills the command, and exits.
         with self._start_supervisor(term, supervisor_end), control:
             self._control = control
-            self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
             try:
                 code = await term.to_thread(self._follow, control)
             finally:
@@ -72,18 +71,11 @@ class Child:
         self._send("kill" if number == signal.SIGINT and self._interrupted else f"signal {number}")
         self._interrupted |= number == signal.SIGINT
 
-    def resume(self) -> None:
-        """Continue the command after the shell's `fg` or `bg`."""
-        self._suspending = False
-        if self._group and _is_interactive():
-            supervisor.give_terminal(self._group)
-        self.send_signal(signal.SIGCONT)
-
     def _start_supervisor(self, term: Term, control: socket.socket) -> subprocess.Popen[bytes]:
         with control:
             control.set_inheritable(True)
             place = "foreground" if _is_interactive() else "background"
-            settings = map(str, (control.fileno(), _deadline(term), self._grace, place))
+            settings = map(str, (control.fileno(), _deadline(term), self._grace, self._shutdown_timeout, place))
             return subprocess.Popen(  # noqa: S603
                 [sys.executable, "-I", "-S", supervisor.__file__, *settings, *self._command],
                 env={
@@ -103,8 +95,6 @@ class Child:
                 match report.split():
                     case ["started", pid]:
                         self._group = int(pid)
-                    case ["suspended", number]:
-                        self._loop.call_soon_threadsafe(self._on_suspended, int(number))
                     case ["failed", errno]:
                         warn(f"{self._command[0]}: {os.strerror(int(errno))}")
                         return Exit.NOT_EXECUTABLE
@@ -112,27 +102,6 @@ class Child:
                         return int(code)
         self._signal_group(signal.SIGKILL)  # the supervisor has died
         return -signal.SIGKILL
-
-    def _ask_to_suspend(self) -> None:
-        self._suspending = True
-        self.send_signal(signal.SIGTSTP)
-
-    def _on_suspended(self, number: int) -> None:
-        if number in (signal.SIGTTIN, signal.SIGTTOU):  # the command needs the terminal, perhaps for a prompt
-            if self._group and supervisor.foreground_group() == os.getpgrp():
-                supervisor.give_terminal(self._group)
-                self.resume()
-        elif self._take_terminal():  # Ctrl-Z was only delivered to the command
-            self._suspend(0)
-        elif self._suspending:
-            self._suspend(os.getpid())
-
-    def _suspend(self, pid: int) -> None:
-        """Suspend this process, or its whole process group if `pid` is 0, so that the shell shows its prompt."""
-        self._loop.remove_signal_handler(signal.SIGTSTP)
-        os.kill(pid, signal.SIGTSTP)
-        self._loop.add_signal_handler(signal.SIGTSTP, self._ask_to_suspend)
-        self.resume()
 
     def _take_terminal(self) -> bool:
         if self._group and supervisor.foreground_group() == self._group:

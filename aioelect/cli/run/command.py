@@ -39,6 +39,12 @@ _DEFAULT_TTL = 15.0
     default="0",
     help="Keep the lock for at least this long, even if the command exits sooner.",
 )
+@click.option(
+    "--shutdown-timeout",
+    type=duration,
+    default="8s",
+    help="How long the processes that the command leaves running get to stop, before they are killed.",
+)
 @click.option("--permits", type=int, help="Use a semaphore, so that this many commands can run at the same time.")
 @click.option("--identity", help="The name that is shown as the holder.  [default: host name and process ID]")
 @click.option(
@@ -56,6 +62,7 @@ async def run(
     ttl: float | None,
     wait: float | None,
     min_hold: float,
+    shutdown_timeout: float,
     permits: int | None,
     identity: str | None,
     conflict_exit_code: int,
@@ -82,7 +89,7 @@ async def run(
 
     if ttl is None:
         ttl = max(_DEFAULT_TTL, math.ceil(min_hold))  # --min-hold can't be longer than the ttl
-    child = Child(command, ttl)
+    child = Child(command, ttl, shutdown_timeout)
     make_lock = FencedLock if permits is None else partial(Semaphore, permits=permits)
     lock = make_lock(store, name, ttl=ttl, wait=wait, min_hold=min_hold, identity=identity, listeners=[child.on_event])
 
@@ -136,7 +143,6 @@ async def _handle_signals(task: asyncio.Task[int], child: Child) -> int:
             task.cancel()
 
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGCONT, child.resume)
     for number in forwarded_signals():
         loop.add_signal_handler(number, on_signal, number)
     await asyncio.wait({task})
