@@ -1,12 +1,12 @@
 """`aioelect doctor`: acquire a trial lock, and run the store's own checks."""
 
-import json
 from functools import partial
 
 import click
 
 from aioelect import AioelectError, FencedLock, NotAcquired, StoreError
 from aioelect.cli.options import json_option, with_store
+from aioelect.cli.output import print_json
 from aioelect.events import Event, RequestFailed
 from aioelect.stores import DiagnosingStore, Finding, Store
 
@@ -34,7 +34,7 @@ async def doctor(store: Store, as_json: bool) -> int:
                 findings.append(Finding("warning", "settings", f"the settings could not be checked: {error}"))
 
     if as_json:
-        click.echo(json.dumps([finding._asdict() for finding in findings]))
+        print_json([finding._asdict() for finding in findings])
     else:
         for severity, check, message, advice in findings:
             click.echo(click.style(f"{severity:<9}", fg=_COLOURS[severity]) + f"{check:<12} {message}")

@@ -3,7 +3,7 @@
 import click
 
 from aioelect import ConfigurationError, Elector
-from aioelect.cli.inventory import read_locks, split_job_lock
+from aioelect.cli.inventory import read_locks
 from aioelect.cli.lookup import command, not_held
 from aioelect.cli.options import REQUEST_TIMEOUT, json_option, with_store
 from aioelect.cli.output import report, warn
@@ -20,8 +20,7 @@ async def step_down(store: Store, name: str, as_json: bool) -> None:
     The leader finishes its current work first, and this command doesn't wait for that. The exit code is 1 if the
     election NAME has no leader.
     """
-    holder = await store.holder(name, timeout=REQUEST_TIMEOUT)
-    if holder and holder.metadata is None:
+    if any(lock.kind != "leader" for lock in await read_locks(store, [name])):
         raise click.ClickException(f"{name!r} is a lock, not an election. See its holder with {command('show', name)}.")
     leader = await Elector(store, name).request_step_down()
     if leader is None:
@@ -55,5 +54,5 @@ async def release(store: Store, name: str, token: int, as_json: bool) -> None:
     (lock,) = locks
     result = {"name": name, "identity": lock.holder.identity, "token": token}
     report(f"Released {name!r}, which was held by {lock.holder.identity}.", result, as_json=as_json)
-    if lock.kind == "job" and (names := split_job_lock(name)):
-        warn(f"this counts as a crash, so the run is repeated unless you cancel it with {command('cancel', *names)}")
+    if lock.job:
+        warn(f"this counts as a crash, so the run is repeated unless you cancel it with {command('cancel', *lock.job)}")

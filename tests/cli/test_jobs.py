@@ -122,10 +122,7 @@ async def test_a_wrong_name_gets_a_suggestion_and_changes_nothing(shell: Shell, 
     suggestions = {
         "pause shop exprot": "Did you mean 'export'?",
         "pause shpo export": "Did you mean 'shop'?",
-        "jobs export": "`aioelect jobs shop`",
-        "show shop": "is a scheduler, not a lock",
-        "show exprot": "Did you mean the job 'export'?",
-        "release export --token=1": "`aioelect cancel shop export`",
+        "show export": "`aioelect jobs`",
     }
     commands = await asyncio.gather(*(shell.call(*line.split(), code=1) for line in suggestions))
     for command, suggestion in zip(commands, suggestions.values(), strict=True):

@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +73,7 @@ async def test_a_stuck_job_is_found_stopped_and_repeated(
     await web_2.says("ready")
     await scheduler.request_run("export")
     await web_1.says("export acquired")
-    assert "`aioelect jobs shop`" in await aioelect("show export", code=1)
+    assert "`aioelect jobs`" in await aioelect("show export", code=1)
     for job, instance in ("invoice", web_1), ("settle", web_2):
         await scheduler.request_run(job)
         await instance.says(f"{job} started")
@@ -86,7 +87,9 @@ async def test_a_stuck_job_is_found_stopped_and_repeated(
     (lock,) = await as_json("ls")
     assert (lock["name"], lock["holder"]["identity"], lock["waiters"]) == ("ledger", "web-1", waiters and ["web-2"])
     assert lock["holder"]["held_for"] > 0
-    assert re.search(r"export +\S+ +possibly *\nshop +invoice +\S+ +no, ", await aioelect("show ledger"))
+    (shown,) = await as_json("show ledger")
+    started = {job: datetime.fromisoformat(status["started"]) for job, status in (await as_json("jobs shop")).items()}
+    assert started["export"] <= datetime.fromisoformat(shown["holder"]["since"]) < started["invoice"]
 
     # Stop it. The victims finish by themselves.
     await aioelect("pause shop export")
