@@ -105,7 +105,7 @@ class Forgotten(_Part):
 
 
 def record_name(scheduler: str, job: str) -> str:
-    """Return the name of a job's record, which is also that of its lock."""
+    """Return the name of a job's record."""
     return validation.name("name", f"job:{scheduler}:{check_job_name(job)}")
 
 

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
+from aioelect._core.names import job_lock_name
 from aioelect._core.service import Service
 from aioelect._core.settings import TokenSource
 from aioelect._util import validation
@@ -16,7 +17,6 @@ from aioelect.scheduler._history import FinishedRun
 from aioelect.scheduler._instance import Instance
 from aioelect.scheduler._job import Job
 from aioelect.scheduler._jobs import JobRegistry, Jobs, check_collections
-from aioelect.scheduler._record import record_name
 
 
 class Scheduler(JobRegistry, Service):
@@ -219,7 +219,7 @@ class Scheduler(JobRegistry, Service):
         await self._control.forget(name)
 
     def _put(self, job: Job) -> None:
-        record_name(self._settings.name, job.name)  # checks that the combined name is not too long
+        validation.name("name", job_lock_name(self._settings.name, job.name))  # the combined name may be too long
         if instance := self._running_instance():
             instance.put(job)
         super()._put(job)

@@ -15,7 +15,7 @@ from aioelect.events import JobScheduled, JobUnscheduled
 from aioelect.scheduler import _assignment, _rules
 from aioelect.scheduler._group import Group
 from aioelect.scheduler._job import Job
-from aioelect.scheduler._record import Forgotten, Record, decode, encode
+from aioelect.scheduler._record import Forgotten, Record, decode, encode, record_name
 from aioelect.scheduler._schedules import utc_now
 
 
@@ -27,7 +27,7 @@ class Version(NamedTuple):
 
 
 class View:
-    """Reads and writes the record of one job. `settings.name` is the name of the record.
+    """Reads and writes the record of one job. `settings.name` is the name of the job's lock.
 
     Args:
         on_missing: called when the record has to be created or restored.
@@ -44,6 +44,7 @@ class View:
     ) -> None:
         self.job = job
         self.scheduler = scheduler
+        self.name = record_name(scheduler, job.name)
         self.removed = False
         self.latest: Version | None = None
         self.was_candidate = False
@@ -83,7 +84,7 @@ class View:
         A missing record is created, or restored from our copy. This instance also adds or removes itself as one of the
         two instances that are responsible for the job.
         """
-        name = self._settings.name
+        name = self.name
         while True:
             text = await self._records.read(name)
             stored = self.latest.record if self.latest and text == self.latest.text else decode(name, text)
@@ -102,7 +103,7 @@ class View:
     async def write(self, record: Record, *, expected: str | None) -> Version | None:
         """Write the record if its stored text is `expected`. Return None if it has changed in the meantime."""
         text = encode(record)
-        if await self._records.write(self._settings.name, text, expected=expected):
+        if await self._records.write(self.name, text, expected=expected):
             return self._remember(Version(record, text))
         return None
 

@@ -24,7 +24,7 @@ class Operator:
         self._ttl = cluster.ttl
         self._checker = cluster.checker
         self._store = make_store(list(cluster.servers), cluster.ttl)
-        _, scheduler, self._job = CONTROLLED_JOB.split(":")
+        *_, scheduler, self._job = CONTROLLED_JOB.split(":")
         self._scheduler = Scheduler(self._store, scheduler, ttl=cluster.ttl, identity="operator")
         self._process = Process(cluster.network, "operator", "operator")
         self._task = self._process.create_task(self._run())

@@ -18,6 +18,7 @@ P = ParamSpec("P")
 START = datetime(2027, 1, 1, tzinfo=UTC)
 DAY = 86400
 RECORD = "job:shop:work"
+LOCK = "aioelect:job:shop:work"
 
 
 def set_clock(seconds: float) -> None:
