@@ -2,15 +2,18 @@
 
 import importlib
 import inspect
+import os
 import re
 import subprocess
 import sys
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import aioelect
+from support.servers import Server
 
 ROOT = Path(__file__).parents[1]
 WITHOUT_EXTRAS = [
@@ -82,9 +85,47 @@ asyncio.run(Elector(MemoryStore(), "a", listeners=[note]).run(work))
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "[]\n"
 
 
-def test_wheel_contains_exactly_the_source_files(tmp_path: Path) -> None:
+@pytest.fixture
+def wheel(tmp_path: Path) -> Iterator[zipfile.ZipFile]:
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=ROOT, check=True)
-    files = [path for suffix in ("py", "lua", "sql") for path in ROOT.glob(f"aioelect/**/*.{suffix}")]
     with zipfile.ZipFile(tmp_path / f"aioelect-{aioelect.__version__}-py3-none-any.whl") as wheel:
-        shipped = {ROOT / name for name in wheel.namelist() if ".dist-info/" not in name}
+        yield wheel
+
+
+def test_wheel_contains_exactly_the_source_files(wheel: zipfile.ZipFile) -> None:
+    files = [path for suffix in ("py", "lua", "sql") for path in ROOT.glob(f"aioelect/**/*.{suffix}")]
+    shipped = {ROOT / name for name in wheel.namelist() if ".dist-info/" not in name}
     assert shipped == {*files, ROOT / "aioelect/py.typed", ROOT / "pytest_aioelect.py"}
+
+
+FROZEN = """
+import asyncio, sys
+import asyncpg
+from aioelect import FencedLock
+from aioelect.fencing import PostgresGuard, fence_table_sql
+
+async def main(*urls):
+    async with asyncpg.create_pool(urls[-1], min_size=1) as pool:
+        await pool.execute(fence_table_sql())
+        for number, url in enumerate(urls):
+            async with FencedLock(url, f"lock-{number}", ttl=60) as term:
+                term.start_soon(asyncio.sleep, 0)  # anyio imports its backend by name
+                async with PostgresGuard(pool).transaction(term):
+                    print("locked")
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@pytest.mark.timeout(300)
+def test_program_built_with_pyinstaller_can_use_locks(
+    wheel: zipfile.ZipFile, server: Server, postgres: str, tmp_path: Path
+) -> None:
+    wheel.extractall(tmp_path)  # so that the hook is found through the wheel's entry point
+    (tmp_path / "program.py").write_text(FROZEN)
+    # Leave out the other extras, as if they were not installed. This also keeps the build short.
+    unused = {*OPTIONAL.split(), "cryptography", "kazoo", "pytest", "setuptools", "uvloop"} - {"asyncpg"}
+    build = [sys.executable, "-m", "PyInstaller", *(f"--exclude-module={name}" for name in unused), "program.py"]
+    subprocess.run(build, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(tmp_path)}, check=True)
+    program = [str(tmp_path / "dist/program/program"), server.url, "sqlite:///locks.db", postgres]
+    assert subprocess.check_output(program, cwd=tmp_path, text=True) == "locked\n" * 3
