@@ -141,7 +141,8 @@ async def test_looking_up_a_name_does_not_read_other_jobs(
 
 
 async def test_cancel_says_if_the_instance_has_died(shell: Shell, shop: Scheduler, server: Server) -> None:
-    server.call("DEL", "aioelect:{job:shop:export}", "aioelect:{scheduler:shop:0}")  # as if both had expired
+    locks = server.call("KEYS", "aioelect:{aioelect:*}")  # the job's lock and the member's
+    assert server.call("DEL", *locks) == 2  # as if both had expired
     assert "has died" in (await shell.call("cancel", "shop", "export", "--timeout=0", code=124)).err
 
 

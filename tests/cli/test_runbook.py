@@ -3,7 +3,6 @@
 import json
 import re
 import sys
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -87,9 +86,8 @@ async def test_a_stuck_job_is_found_stopped_and_repeated(
     (lock,) = await as_json("ls")
     assert (lock["name"], lock["holder"]["identity"], lock["waiters"]) == ("ledger", "web-1", waiters and ["web-2"])
     assert lock["holder"]["held_for"] > 0
-    (shown,) = await as_json("show ledger")
-    started = {job: datetime.fromisoformat(status["started"]) for job, status in (await as_json("jobs shop")).items()}
-    assert started["export"] <= datetime.fromisoformat(shown["holder"]["since"]) < started["invoice"]
+    assert re.search(r"Holder: +web-1\n", await aioelect("show ledger"))
+    assert re.search(r"(?s):export +job +web-1 .*\nledger .*:invoice +job +web-1 ", await aioelect("ls --all"))
 
     # Stop it. The victims finish by themselves.
     await aioelect("pause shop export")
