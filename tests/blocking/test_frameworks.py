@@ -1,8 +1,11 @@
-"""The blocking classes under Celery, Django and gunicorn."""
+"""The blocking classes under Celery, Django, gunicorn and uWSGI."""
 
 import os
+import re
 import signal
+import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -158,6 +161,32 @@ def test_two_gunicorn_workers_share_the_jobs(
     assert {run.outcome for job in jobs for run in job.history} == {"succeeded"}
     assert {job.assigned_to for job in jobs} == {None}
     assert "Traceback" not in capfd.readouterr().err
+
+
+def uwsgi(port: int, *options: str) -> list[str]:
+    program = str(Path(sys.executable).with_name("uwsgi"))
+    return [program, f"--http-socket=127.0.0.1:{port}", "--module=wsgi:app", "--processes=2", "--need-app", *options]
+
+
+@pytest.mark.parametrize("options", [[], ["--master"]], ids=["without a master", "with a master"])
+@pytest.mark.parametrize("call", ["elector.start()", "FencedLock(os.environ['URL'], 'migrate').acquire()"])
+def test_use_before_uwsgi_forks_is_an_error(server: Server, tmp_path: Path, call: str, options: list[str]) -> None:
+    (tmp_path / "wsgi.py").write_text(f"{WSGI}from aioelect.blocking import FencedLock\n{call}")
+    env = {**os.environ, "URL": server.url}
+    with spawn(uwsgi(free_port(), *options), cwd=tmp_path, env=env, stderr=subprocess.PIPE) as process:
+        try:
+            errors = process.communicate(timeout=60)[1]
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    assert re.search(b"UsageError: .* postfork", errors)
+
+
+def test_uwsgi_worker_leads_if_started_in_the_postfork_hook(server: Server, tmp_path: Path) -> None:
+    port = free_port()
+    (tmp_path / "wsgi.py").write_text(f"{WSGI}from uwsgidecorators import postfork\npostfork(elector.start)")
+    with running(uwsgi(port, "--master"), port=port, cwd=tmp_path, env={**os.environ, "URL": server.url}):
+        eventually_sync(lambda: httpx.get(f"http://127.0.0.1:{port}", timeout=60).text == "True", 60)
 
 
 def test_job_does_not_exhaust_djangos_connection_pool(server: Server, postgres: str) -> None:
