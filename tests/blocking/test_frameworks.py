@@ -189,6 +189,15 @@ def test_uwsgi_worker_leads_if_started_in_the_postfork_hook(server: Server, tmp_
         eventually_sync(lambda: httpx.get(f"http://127.0.0.1:{port}", timeout=60).text == "True", 60)
 
 
+def test_uwsgi_mule_can_use_locks(server: Server, tmp_path: Path) -> None:
+    port = free_port()
+    (tmp_path / "wsgi.py").write_text(WSGI)
+    (tmp_path / "mule.py").write_text("import time, wsgi\nwsgi.elector.start()\ntime.sleep(600)")
+    argv = uwsgi(port, "--master", "--mule=mule.py")
+    with running(argv, port=port, cwd=tmp_path, env={**os.environ, "URL": server.url}):
+        eventually_sync(lambda: server.call("EXISTS", "aioelect:{jobs}"), 60)
+
+
 def test_job_does_not_exhaust_djangos_connection_pool(server: Server, postgres: str) -> None:
     with Child(DJANGO_JOB, [server.url, postgres]) as child:
         assert child.expect_sync(90, event="done")["results"] == [1] * 40
