@@ -32,7 +32,7 @@ async def find_job(store: Store, scheduler: str, job: str) -> JobStatus:
 
 
 async def known_locks(store: Store) -> Sequence[str]:
-    """Return the names of the locks that are held, or none if this user lacks the permission to list them."""
+    """Return the names of the locks that are held, or none if the store can't or won't list them."""
     try:
         return await list_names(store)
     except StoreRejected:
