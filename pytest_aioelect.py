@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from aioelect.stores import MemoryStore
 
+pytest.register_assert_rewrite("aioelect.testing._contract")  # a failure then shows the values that were compared
+
 
 @pytest.fixture
 def aioelect_store() -> MemoryStore:

@@ -32,12 +32,12 @@ class Watchers:
 
     Args:
         listen: a function that opens the stream, calls `established()`, and then calls `changed()` for each change.
-            When it returns or raises a `StoreError`, it is called again, with exponential backoff if the streams keep
-            failing or ending early.
+            When it returns or raises, it is called again, with exponential backoff if the streams keep failing or
+            ending early. Omit it if the server has no such stream.
         poll: the seconds between notifications while the stream is down.
     """
 
-    def __init__(self, listen: Callable[[], Awaitable[None]], *, poll: float = 0.2) -> None:
+    def __init__(self, listen: Callable[[], Awaitable[None]] | None = None, *, poll: float = 0.2) -> None:
         self._listen = listen
         self._poll = poll
         self._hints: dict[str, list[tuple[Hint, bool]]] = {}
@@ -64,6 +64,10 @@ class Watchers:
             self._hints[key].remove((hint, waiting))
             if not self._hints[key]:
                 del self._hints[key]
+
+    def keys(self) -> list[str]:
+        """Return the keys that are being watched."""
+        return list(self._hints)
 
     def established(self) -> None:
         """Stop polling, and wake all watchers, since they may have missed a change before the stream began."""
@@ -106,7 +110,7 @@ class Watchers:
 
     async def _keep_listening(self) -> None:
         backoff = _FIRST_RECONNECT
-        while True:
+        while self._listen:
             try:
                 await self._listen()
             except StoreRejected as error:
@@ -115,6 +119,11 @@ class Watchers:
                 self._warned, backoff = True, _RECONNECT_IF_REJECTED
             except StoreError as error:
                 logger.debug("Can't watch the store for changes; falling back to polling: %s", error)
+            except Exception as error:  # noqa: BLE001 - a defect in the store must not stop the polling as well
+                log = logger.debug if self._warned else logger.warning
+                # The error's message is not logged, because it may contain a password.
+                log("Watching the store failed with %s; falling back to polling", type(error).__name__)
+                self._warned = True
             finally:
                 if self._live_since is not None and clock.now() - self._live_since >= _STABLE:
                     backoff = _FIRST_RECONNECT

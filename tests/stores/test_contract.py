@@ -1,33 +1,25 @@
-"""The contract that every store must fulfil, and a test of each primitive on every store."""
+"""Every built-in store passes `StoreContract`, and does what the contract leaves optional. Faulty stores fail it."""
 
 import asyncio
+import copy
 import secrets
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from aioelect import Elector, FencedLock, Lease, Partitions, Run, Scheduler, Semaphore, stores
+from aioelect import Partitions, Run, Scheduler, Semaphore, stores
 from aioelect.scheduler import FinishedRun, JobStatus
-from aioelect.stores import (
-    Claim,
-    DiagnosingStore,
-    ForceReleaseStore,
-    Granted,
-    Held,
-    ListingStore,
-    QueueingStore,
-    RecordStore,
-    Store,
-)
-from aioelect.testing import Faults
-from support.programs import REDIS_VERSIONS
+from aioelect.stores import Claim, Granted, Held, MemoryStore, QueueingStore, Store
+from aioelect.testing import StoreContract
+from support.programs import MYSQL_VERSIONS, REDIS_VERSIONS
 from support.wait import eventually
 
 TIMEOUT = 10
 LONG = 30  # a ttl that no test waits for
-SHORT = 2
 
 WITH_RECORDS = [
     "memory",
@@ -38,6 +30,7 @@ WITH_RECORDS = [
     "sentinel",
     "cluster",
     "postgres",
+    *MYSQL_VERSIONS,
     "etcd",
     "kubernetes",
     "zookeeper",
@@ -60,24 +53,22 @@ def on(kinds: list[str]) -> pytest.MarkDecorator:
 
 
 @pytest.fixture
-def memory() -> stores.MemoryStore:
-    return stores.MemoryStore()
-
-
-@pytest.fixture
 def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
     """Creates stores on the same servers. Each store stands for a separate process."""
     fixture = request.getfixturevalue
     match kind:
         case "memory":
-            shared = fixture("memory")
-            return lambda: Faults(shared)
+            shared = MemoryStore()
+            return lambda: copy.copy(shared)  # another object with the same locks
         case "sqlite":
             path = fixture("tmp_path") / "locks.db"
             return lambda: stores.SqliteStore(path)
         case "postgres" | "advisory":
             url = fixture("postgres")
             return lambda: stores.PostgresStore(url) if kind == "postgres" else stores.AdvisoryStore(url)
+        case _ if kind in MYSQL_VERSIONS:
+            url = fixture("mysql_servers")(kind).database()
+            return lambda: stores.MysqlStore(url)
         case "etcd":
             urls = fixture("etcd").urls
             return lambda: stores.EtcdStore(urls)
@@ -117,69 +108,110 @@ async def new_store(factory: NewStore) -> AsyncIterator[NewStore]:
         yield new
 
 
-@pytest.fixture
-def store(new_store: NewStore) -> Store:
-    return new_store()
-
-
-@pytest.fixture
-def operator(kind: str, new_store: NewStore, request: pytest.FixtureRequest) -> Store:
-    """A store with its optional protocols, which `Faults` would hide."""
-    return request.getfixturevalue("memory") if kind == "memory" else new_store()
-
-
 def new_claim(name: str, ttl: float = LONG) -> Claim:
     return Claim(name, secrets.token_hex(16), ttl, "pod ä:1", secrets.token_hex(8))
 
 
-async def ask(store: Store, claim: Claim) -> Granted | Held:
-    return await store.acquire(claim, queue=False, timeout=TIMEOUT)
-
-
 async def take(store: Store, claim: Claim) -> int:
-    answer = await ask(store, claim)
+    answer = await store.acquire(claim, queue=False, timeout=TIMEOUT)
     assert isinstance(answer, Granted)
     return answer.token or 0
 
 
 @on(ALL)
-async def test_only_the_holder_can_renew_or_release_a_lock(store: Store, name: str) -> None:
-    ours, theirs = new_claim(name), new_claim(name)
-    await take(store, ours)
-    assert isinstance(await ask(store, theirs), Held)
-    assert not await store.renew(theirs, timeout=TIMEOUT)
-    assert not await store.release(theirs, timeout=TIMEOUT)
-    assert await store.renew(ours, timeout=TIMEOUT)
-    assert await store.release(ours, timeout=TIMEOUT)
-    assert not await store.renew(ours, timeout=TIMEOUT)
-    await take(store, theirs)
-    assert not await store.release(ours, timeout=TIMEOUT)
-    assert await store.release(theirs, timeout=TIMEOUT)
+class TestContract(StoreContract):
+    @pytest.fixture(autouse=True)
+    def _connect(self, kind: str, factory: NewStore) -> None:
+        self.factory, self.expires = factory, kind in EXPIRING
+
+    def make_store(self) -> Store:
+        return self.factory()
+
+
+class ReleasesAnyLock(MemoryStore):
+    holders: dict[str, Claim]
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        if isinstance(answer := await super().acquire(claim, queue=queue, timeout=timeout), Granted):
+            self.holders = {claim.name: claim}
+        return answer
+
+    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+        return await super().release(self.holders[claim.name], again=again, keep=keep, timeout=timeout)
+
+
+class RepeatsTokens(MemoryStore):
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        answer = await super().acquire(claim, queue=queue, timeout=timeout)
+        return Granted(1) if isinstance(answer, Granted) else answer
+
+
+class IsNotIdempotent(MemoryStore):
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        if await self.holder(claim.name, timeout=timeout):
+            return Held(claim.ttl)
+        return await super().acquire(claim, queue=queue, timeout=timeout)
+
+
+class IgnoresExpected(MemoryStore):
+    async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
+        current = await self.read_record(name, timeout=timeout)
+        return await super().write_record(name, value, expected=current, timeout=timeout)
+
+
+class IgnoresCase(MemoryStore):
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        return await super().acquire(claim._replace(name=claim.name.lower()), queue=queue, timeout=timeout)
+
+
+@pytest.mark.parametrize(
+    ("faulty", "test"),
+    [
+        (ReleasesAnyLock, StoreContract.test_only_the_holder_can_renew_or_release_a_lock),
+        (RepeatsTokens, StoreContract.test_waiters_are_woken_never_overlap_and_get_rising_tokens),
+        (IsNotIdempotent, StoreContract.test_acquire_is_safe_to_repeat),
+        (IgnoresExpected, StoreContract.test_record_is_written_only_if_it_has_the_expected_value),
+        (IgnoresCase, StoreContract.test_similar_and_long_names_are_independent),
+    ],
+)
+def test_contract_fails_for_a_typical_mistake(faulty: NewStore, test: Callable[[StoreContract], None]) -> None:
+    shared = faulty()
+
+    class Contract(StoreContract):
+        def make_store(self) -> Store:
+            return copy.copy(shared)
+
+    with pytest.raises(AssertionError):
+        test(Contract())
+
+
+UNDER_UNITTEST = """
+import sys, unittest
+sys.modules["pytest"] = None
+from aioelect.testing import MemoryStore, StoreContract
+
+class Test(StoreContract, unittest.TestCase):
+    make_store = staticmethod(MemoryStore)
+
+unittest.main(defaultTest="Test.test_acquire_is_safe_to_repeat")
+"""
+
+
+@pytest.mark.full
+def test_contract_runs_without_pytest() -> None:
+    done = subprocess.run([sys.executable, "-c", UNDER_UNITTEST], capture_output=True, text=True, check=False)
+    assert "Ran 1 test" in done.stderr and done.returncode == 0
 
 
 @on(ALL)
-async def test_acquire_is_safe_to_repeat(store: Store, name: str) -> None:
-    claim = new_claim(name)
-    assert await take(store, claim) <= await take(store, claim)
-    assert await store.release(claim, timeout=TIMEOUT)
-    assert await store.holder(name, timeout=TIMEOUT) is None
-
-
-@on(ALL)
-async def test_locks_with_similar_names_are_independent(store: Store, name: str) -> None:
-    for suffix in "", ":a", "-a", ":A", "/a", ":fence", " ü*'":
-        await take(store, new_claim(name + suffix))
-
-
-@on(EXPIRING)
-async def test_unrenewed_lock_expires_after_its_ttl(new_store: NewStore, name: str) -> None:
-    loop, store, dead = asyncio.get_running_loop(), new_store(), new_claim(name, SHORT)
-    began = loop.time()
-    token = await take(store, dead)
-    async with FencedLock(new_store(), name, wait=20) as term:
-        assert loop.time() - began >= SHORT - 0.002
-        assert term.token > token
-        assert not await store.renew(dead, timeout=TIMEOUT)
+def test_store_implements_its_optional_protocols(kind: str, factory: NewStore) -> None:
+    """The contract skips the tests of a protocol that a store lacks, so it wouldn't notice a missing method."""
+    store = factory()
+    assert isinstance(store, stores.ListingStore) or kind not in WITH_RECORDS
+    assert isinstance(store, stores.RecordStore) == (kind in WITH_RECORDS)
+    assert isinstance(store, stores.ForceReleaseStore) == (kind in EXPIRING)
+    assert isinstance(store, stores.QueueingStore) == (kind in WITH_QUEUE)
+    assert isinstance(store, stores.DiagnosingStore) == (kind in WITH_DIAGNOSIS)
 
 
 @on(EXPIRING)
@@ -189,8 +221,6 @@ async def test_holder_is_reported_with_its_identity_token_and_metadata(new_store
     holder = await other.holder(name, timeout=TIMEOUT)
     assert holder and (holder.identity, holder.token, holder.metadata) == ("pod ä:1", token, '{"url":"a b"}')
     assert holder.remaining and 0 < holder.remaining <= LONG + 1
-    if isinstance(other, ListingStore):
-        assert name in await other.names(timeout=TIMEOUT)
 
 
 @on(EXPIRING)
@@ -214,13 +244,11 @@ async def test_since_is_the_time_of_the_acquisition_and_survives_a_renewal(new_s
 
 
 @on(WITH_QUEUE)
-@pytest.mark.parametrize("primitive", ["lock", "semaphore"])
-async def test_waiters_are_listed_in_order_until_they_leave_the_queue(
-    new_store: NewStore, operator: QueueingStore, name: str, primitive: str
-) -> None:
-    def new_lock(identity: str) -> FencedLock | Semaphore:
-        if primitive == "lock":
-            return FencedLock(new_store(), name, ttl=LONG, identity=identity)
+async def test_waiters_for_a_semaphore_are_listed_in_order_until_they_leave(new_store: NewStore, name: str) -> None:
+    operator = new_store()
+    assert isinstance(operator, QueueingStore)
+
+    def new_lock(identity: str) -> Semaphore:
         return Semaphore(new_store(), name, permits=1, ttl=LONG, identity=identity)
 
     async def expect_waiters(*identities: str) -> None:
@@ -242,120 +270,6 @@ async def test_waiters_are_listed_in_order_until_they_leave_the_queue(
     await asyncio.wait({second})
     await expect_waiters()
     await term.release()
-
-
-@on(WITH_DIAGNOSIS)
-async def test_diagnosis_of_a_working_store_finds_no_error_and_leaves_locks_alone(
-    store: DiagnosingStore, name: str
-) -> None:
-    await take(store, claim := new_claim(name))
-    findings = await store.diagnose(timeout=TIMEOUT)
-    assert findings and all(finding.check and finding.message for finding in findings)
-    assert not [finding for finding in findings if finding.severity == "error"]
-    assert all(finding.advice for finding in findings if finding.severity == "warning")
-    assert await store.renew(claim, timeout=TIMEOUT)
-
-
-@on(EXPIRING)
-async def test_forced_release_requires_the_token_of_the_current_holder(
-    store: Store, operator: ForceReleaseStore, name: str
-) -> None:
-    token = await take(store, claim := new_claim(name))
-    assert not await operator.force_release(name, token - 1, timeout=TIMEOUT)
-    assert await store.renew(claim, timeout=TIMEOUT)
-    assert await operator.force_release(name, token, timeout=TIMEOUT)
-    assert not await store.renew(claim, timeout=TIMEOUT)
-    async with FencedLock(operator, name, ttl=LONG, wait=LONG / 2) as term:
-        assert term.token > token
-        assert not await operator.force_release(name, token, timeout=TIMEOUT)
-        await term.renew()
-
-
-@on(ALL)
-async def test_min_hold_keeps_the_lock_after_its_release(new_store: NewStore, name: str) -> None:
-    async with FencedLock(new_store(), name, ttl=LONG, min_hold=LONG):
-        pass
-    assert await Lease(new_store(), name).try_acquire() is None
-
-
-@on(ALL)
-async def test_contending_holders_never_overlap_and_their_tokens_increase(
-    new_store: NewStore, name: str, kind: str
-) -> None:
-    """The timeout is shorter than the ttl, so this also checks that waiters are notified."""
-    tokens: list[int] = []
-
-    async def hold(store: Store) -> None:
-        async with FencedLock(store, name, ttl=LONG) as term:
-            before = len(tokens)
-            await asyncio.sleep(0.01)
-            assert len(tokens) == before
-            tokens.append(before if kind == "advisory" else term.token)
-
-    async with asyncio.timeout(LONG / 2):
-        await asyncio.gather(*map(hold, [new_store() for _ in range(3)] * 5))
-    assert tokens == sorted(set(tokens))
-
-
-@on(ALL)
-async def test_busy_process_does_not_starve_another_process(new_store: NewStore, name: str) -> None:
-    busy, started, served = FencedLock(new_store(), name), asyncio.Event(), False
-
-    async def hog() -> None:
-        while not served:
-            async with busy:
-                started.set()
-                await asyncio.sleep(0.01)
-
-    async with asyncio.TaskGroup() as group:
-        for _ in range(3):
-            group.create_task(hog())
-        await started.wait()
-        async with FencedLock(new_store(), name, wait=20):
-            served = True
-
-
-@on(ALL)
-async def test_semaphore_grants_each_permit_once_and_hands_it_to_a_waiter(new_store: NewStore, name: str) -> None:
-    terms = [await Semaphore(new_store(), name, permits=3, ttl=LONG, wait=0).acquire() for _ in range(3)]
-    assert {term.permit for term in terms} == {0, 1, 2}
-    fourth = asyncio.create_task(Semaphore(new_store(), name, permits=3, ttl=LONG).acquire())
-    await asyncio.sleep(0.2)
-    assert not fourth.done()
-    await terms[1].release()
-    terms.append(await asyncio.wait_for(fourth, LONG / 2))
-    assert terms[3].permit == terms[1].permit
-    await terms[3].renew()
-    for term in terms:
-        assert await term.release()
-
-
-@on(WITH_RECORDS)
-async def test_only_one_concurrent_write_of_a_record_succeeds(store: RecordStore, name: str) -> None:
-    assert await store.read_record(name, timeout=TIMEOUT) is None
-    assert not await store.write_record(name, "b", expected="a", timeout=TIMEOUT)
-    for expected in None, "ä":
-        won = await asyncio.gather(
-            *(store.write_record(name, str(n), expected=expected, timeout=TIMEOUT) for n in range(5))
-        )
-        assert sum(won) == 1
-        assert await store.write_record(name, "ä", expected=str(won.index(True)), timeout=TIMEOUT)
-    await take(store, new_claim(name))
-    assert await store.read_record(name, timeout=TIMEOUT) == "ä"
-
-
-@on(WITH_RECORDS)
-async def test_leader_is_observed_and_steps_down_on_request(new_store: NewStore, name: str) -> None:
-    a, b, outsider = (Elector(new_store(), name, ttl=LONG, identity=identity) for identity in "abc")
-    leaders = outsider.observe()
-    assert await anext(leaders) is None
-    async with asyncio.timeout(LONG / 2), a:
-        assert (leader := await anext(leaders)) and leader.identity == "a"
-        async with b:
-            assert await outsider.request_step_down() == leader
-            await b.wait_elected()
-            assert not a.is_leader
-    await leaders.aclose()
 
 
 @on(WITH_RECORDS)

@@ -20,6 +20,8 @@ CONDA_FORGE = {
     "kvrocks-2.14": ["kvrocks=2.14"],
     "postgresql-18": ["postgresql=18"],
     "postgresql-14": ["postgresql=14"],
+    "mysql-8.0": ["mysql-server=8.0"],
+    "mysql-9.6": ["mysql-server=9.6"],
     "etcd-3.4": ["etcd=3.4"],
     "kubernetes-1.34": ["kubernetes-server=1.34", "kubernetes-client=1.34"],
     "consul-1.7": ["consul=1.7"],
@@ -29,9 +31,10 @@ CONDA_FORGE = {
     "python-3.13": ["python=3.13"],
     "python-3.14": ["python=3.14"],
 }
-DEBIAN = ["libfaketime", "libzookeeper-java", "nutcracker", "pgbouncer", "prometheus", "spin"]
+DEBIAN = ["libfaketime", "libzookeeper-java", "mariadb-server-core", "nutcracker", "pgbouncer", "prometheus", "spin"]
 PACKAGES = [*CONDA_FORGE, *DEBIAN]
 REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-", "valkey-"))]
+MYSQL_VERSIONS = [package for package in PACKAGES if package.startswith(("mysql-", "mariadb-"))]
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "aioelect" / "servers"
 
