@@ -13,7 +13,8 @@ from guarantees.deployments import PATIENCE, Instance
 REDIS = "redis", "semaphore", "replica", "min_replicas", "sentinel", "cluster"
 QUORUMS = "quorum-3", "quorum-5"
 ENSEMBLES = "zookeeper", "consul"
-EXPIRING = *REDIS, *QUORUMS, "postgres", "etcd", "kubernetes", *ENSEMBLES
+MYSQL = "mysql", "mariadb"
+EXPIRING = *REDIS, *QUORUMS, "postgres", *MYSQL, "etcd", "kubernetes", *ENSEMBLES
 ALL = *EXPIRING, "advisory"
 
 

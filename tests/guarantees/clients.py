@@ -30,6 +30,8 @@ def make_store(address: Address) -> stores.Store:
             return stores.PostgresStore(f"postgresql://postgres@{HOST}:{via[0]}/postgres")
         case "advisory":
             return stores.AdvisoryStore(f"postgresql://postgres@{HOST}:{via[0]}/postgres")
+        case "mysql" | "mariadb":
+            return stores.MysqlStore(f"mysql://root@{HOST}:{via[0]}/app")
         case "etcd":
             return stores.EtcdStore([f"http://{HOST}:{port}" for port in via])
         case "zookeeper":

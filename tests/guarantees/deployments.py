@@ -13,10 +13,12 @@ from typing import Any
 from aioelect import NotAcquired, StoreUnavailable, Term, aclose
 from aioelect.stores import PostgresStore, QuorumStore
 from guarantees.clients import Address, make_lock, make_store
+from support import mysql
 from support.consul import Consul
 from support.ensemble import Ensemble
 from support.etcd import Etcd
 from support.kubernetes import ApiServer, Kubernetes
+from support.mysql import MARIADB, Mysql
 from support.postgres import Postgres, execute
 from support.proxy import Proxy, Upstream
 from support.servers import Server
@@ -34,7 +36,7 @@ class Deployment:
     servers: list[Upstream] = field(default_factory=list)  # every server that a client may connect to
     masters: list[Server] = field(default_factory=list)  # the Redis servers that store the locks
     replica: Server | None = None
-    group: SentinelGroup | Cluster | Postgres | Etcd | Kubernetes | Ensemble | None = None
+    group: SentinelGroup | Cluster | Postgres | Mysql | Etcd | Kubernetes | Ensemble | None = None
     file: Path | None = None  # for SQLite
     longest_ttl: float = LONG
 
@@ -84,7 +86,7 @@ class Deployment:
                 master.wipe_data()
             master.start()
         match self.group:
-            case Postgres() as server:
+            case (Postgres() | Mysql()) as server:
                 server.crash()
                 server.start()
             case (Etcd() | Ensemble()) as cluster:
@@ -103,6 +105,8 @@ class Deployment:
                 execute(url, "TRUNCATE aioelect.locks")
             case Postgres(url=url):
                 execute(url, "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
+            case Mysql(url=url):
+                mysql.execute(url, "TRUNCATE aioelect_locks")
             case Etcd() as etcd:
                 etcd.empty()
             case Kubernetes() as kubernetes:
@@ -117,6 +121,8 @@ class Deployment:
         match self.group:
             case Postgres(url=url):
                 execute(url, "VACUUM")
+            case Mysql(url=url):
+                mysql.execute(url, "OPTIMIZE TABLE aioelect_locks")
             case (Etcd() as etcd) | Kubernetes(server=ApiServer(etcd=etcd)):
                 revision = etcd.leader.ask("kv/put", {"key": "eA=="})["header"]["revision"]
                 etcd.leader.ask("kv/compaction", {"revision": revision})
@@ -153,6 +159,9 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: 
                 database = start(Postgres(environment=environment))
                 execute(database.url, PostgresStore(database.url).ddl + "; CREATE SEQUENCE fence")
                 found = Deployment(kind, [database], group=database)
+            case "mysql" | "mariadb":
+                server = start(Mysql(MARIADB if kind == "mariadb" else "mysql-9.6", environment=environment))
+                found = Deployment(kind, [server], group=server)
             case "etcd":
                 etcd = start(Etcd(3, unsafe_no_fsync="false"))
                 found = Deployment(kind, [*etcd.members], group=etcd)

@@ -5,12 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from guarantees.checks import QUORUMS, REDIS, assert_kept, assert_overlap, assert_overlap_until_renewal, on
+from guarantees.checks import MYSQL, QUORUMS, REDIS, assert_kept, assert_overlap, assert_overlap_until_renewal, on
 from guarantees.deployments import LONG, PATIENCE, Instance
 from support.faketime import WrongClock
 from support.wait import eventually
 
-AFFECTED = *REDIS, *QUORUMS, "postgres"
+AFFECTED = *REDIS, *QUORUMS, "postgres", *MYSQL
 UNAFFECTED = "quorum-3/minority", "quorum-5/minority", "advisory"
 
 

@@ -10,6 +10,7 @@ import pytest
 from aioelect import LeaseLost, StoreError, Term
 from guarantees.checks import (
     ENSEMBLES,
+    MYSQL,
     QUORUMS,
     assert_kept,
     assert_overlap,
@@ -34,7 +35,7 @@ def deployment(kind: str) -> Iterator[Deployment]:
         yield deployment
 
 
-@on("redis", "semaphore", "replica", "sentinel", "cluster", "postgres")
+@on("redis", "semaphore", "replica", "sentinel", "cluster", "postgres", *MYSQL)
 async def test_failover_allows_an_overlap_until_the_next_renewal(
     deployment: Deployment, a: Instance, b: Instance, name: str, kind: str
 ) -> None:

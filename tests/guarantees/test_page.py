@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from guarantees.checks import EXPIRING, QUORUMS, REDIS
+from guarantees.checks import EXPIRING, MYSQL, QUORUMS, REDIS
 
 HERE = Path(__file__).parent
 PAGE = (HERE.parents[1] / "docs/stores/guarantees.md").read_text()
@@ -21,6 +21,7 @@ STORES = {
     "`QuorumStore`": set(QUORUMS),
     "`PostgresStore`": {"postgres"},
     "`AdvisoryStore`": {"advisory"},
+    "`MysqlStore`": set(MYSQL),
     "`EtcdStore`": {"etcd"},
     "`KubernetesStore`": {"kubernetes"},
     "`ZooKeeperStore`": {"zookeeper"},

@@ -9,6 +9,7 @@ from aioelect import Lease, LeaseLost, StoreUnavailable
 from guarantees.checks import (
     ENSEMBLES,
     EXPIRING,
+    MYSQL,
     QUORUMS,
     REDIS,
     assert_fenced,
@@ -51,7 +52,7 @@ async def test_tokens_decrease_after_data_loss(deployment: Deployment, a: Instan
         await renew(older)
 
 
-@on(*REDIS, "postgres", "etcd", "kubernetes", *ENSEMBLES, "sqlite")
+@on(*REDIS, "postgres", *MYSQL, "etcd", "kubernetes", *ENSEMBLES, "sqlite")
 async def test_deletion_allows_an_overlap_until_the_next_renewal(
     deployment: Deployment, a: Instance, b: Instance, name: str
 ) -> None:
@@ -124,7 +125,7 @@ async def test_redis_evicts_locks_when_its_memory_is_full(own_server: Server, co
     assert not await older.release()
 
 
-@on("postgres", "advisory", "etcd", "kubernetes", *ENSEMBLES)
+@on("postgres", "advisory", *MYSQL, "etcd", "kubernetes", *ENSEMBLES)
 async def test_lock_survives_when_the_server_reclaims_space(
     deployment: Deployment, a: Instance, b: Instance, name: str
 ) -> None:

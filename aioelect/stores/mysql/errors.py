@@ -31,11 +31,14 @@ def translate(error: Exception) -> StoreError:
     """Return the store error for an exception. An unknown error code counts as temporary, so the request is retried."""
     if isinstance(error, TimeoutError):
         return StoreUnavailable("MySQL didn't respond in time", reason="timeout")
-    if isinstance(cause := error.__cause__ or error, ssl.SSLCertVerificationError):
+    if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):
         return StoreRejected(f"MySQL's certificate was rejected ({cause}): check `ssl_ca`", reason="configuration")
+    if isinstance(cause, ssl.SSLError):
+        return StoreUnavailable(f"TLS failed ({cause}): check that the server has TLS enabled", reason="connection")
+    if isinstance(error, (FileNotFoundError, PermissionError, ssl.SSLError)):
+        return StoreRejected(f"a certificate file can't be loaded ({error}): correct the URL", reason="configuration")
     if not isinstance(error, MySQLError):  # the message may come from a `password_creator`, and reveal a secret
-        message = f"asyncmy raised {type(error).__name__}: check the store's options and certificate files"
-        return StoreUnavailable(message, reason="connection")
+        return StoreUnavailable(f"the connection to MySQL failed: {type(error).__name__}", reason="connection")
     code, text = error.args[0], error.args[-1]
     if code in _READ_ONLY:
         message = "MySQL is read-only: either a failover is in progress, or the URL points to a replica"

@@ -35,7 +35,10 @@ def connect_arguments(url: str) -> dict[str, object]:
         raise _malformed() from None  # the message may quote a part of the password
     if not (re.fullmatch(r"(mysql|mariadb)(\+\w+)?", parts.scheme) and re.fullmatch(r"/[^/@]+", parts.path)):
         raise _malformed()
-    options = {key.replace("-", "_"): value for key, value in parse_qsl(parts.query, keep_blank_values=True)}
+    pairs = parse_qsl(parts.query, keep_blank_values=True)
+    options = {key.replace("-", "_"): value for key, value in pairs}
+    if len(options) < len(pairs):
+        raise _invalid("has an option twice")
     return {
         "host": parts.hostname,
         "port": port,
@@ -60,6 +63,8 @@ def _tls(options: dict[str, str]) -> dict[str, object] | None:
         for setting, value in _TLS_MODES[mode].items():
             if settings.setdefault(setting, value) != value:
                 raise _invalid(f"has the option {key!r}, which contradicts another option")
+    if "key" in settings and "cert" not in settings:
+        raise _invalid("has the option 'ssl_key' without 'ssl_cert'")
     if "ca" in settings or "capath" in settings:
         settings["verify_mode"] = True  # MySQL's own client also verifies with a CA in the mode REQUIRED
     return settings
