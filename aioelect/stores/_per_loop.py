@@ -3,7 +3,7 @@
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -35,7 +35,7 @@ class PerLoop(Generic[T]):
         # fail because host names can no longer be resolved at that point.
         weakref.finalize(self, _abandon_all, self._current).atexit = False
 
-    def use(self) -> "_Open[T]":
+    def use(self) -> AbstractContextManager[T]:
         """Return a context manager that provides the resource of the running loop, creating the resource if necessary.
 
         The idle timeout doesn't close the resource while the `with` block is running.

@@ -53,7 +53,7 @@ def on(kinds: list[str]) -> pytest.MarkDecorator:
 
 
 @pytest.fixture
-def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:
+def factory(kind: str, request: pytest.FixtureRequest) -> NewStore:  # noqa: C901, PLR0912 - a case per store
     """Creates stores on the same servers. Each store stands for a separate process."""
     fixture = request.getfixturevalue
     match kind:

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import subprocess
 import sys
 import traceback
 import weakref
@@ -49,10 +50,20 @@ async def test_async_classes_accept_a_url(server: Server, name: str) -> None:
         await eventually(lambda: group.held)
 
 
-def test_blocking_classes_accept_every_scheme() -> None:
-    blocking.FencedLock("postgresql://localhost/app", "stock")
-    blocking.Semaphore("etcd://localhost", "stock", permits=2)
-    blocking.Elector("redis+sentinel://localhost/main", "stock")
+def every_scheme() -> list[str]:
+    with pytest.raises(ConfigurationError) as caught:
+        from_url("unknown://")
+    return str(caught.value).partition("use one of ")[2].split(", ")
+
+
+@pytest.mark.parametrize("scheme", every_scheme())
+def test_blocking_classes_accept_every_scheme(scheme: str) -> None:
+    forms = {"memory": "", "sqlite": "/locks.db", "unix": "/socket", "sentinel": "host/main", "cluster": "host:6379"}
+    forms |= dict.fromkeys(["postgres", "mysql", "mariadb"], "host/app")
+    url = f"{scheme}://" + next((rest for word, rest in forms.items() if word in scheme), "host")
+    blocking.FencedLock(url, "stock")
+    blocking.Semaphore(url, "stock", permits=2)
+    blocking.Elector(url, "stock")
 
 
 async def test_locked_route_accepts_a_url_and_a_prefix(server: Server, name: str) -> None:
@@ -100,6 +111,7 @@ def test_etcd_members_get_the_default_port() -> None:
 
 def test_sqlalchemy_url_is_accepted() -> None:
     assert isinstance(from_url("postgresql+asyncpg://localhost/app"), stores.PostgresStore)
+    assert isinstance(from_url("mariadb+pymysql://localhost/app?charset=utf8mb4"), stores.MysqlStore)
 
 
 def test_ttl_is_checked_against_the_limits_of_the_store() -> None:
@@ -130,6 +142,7 @@ def test_prefix_is_rejected_by_a_store_that_has_none(url: str) -> None:
         ("sqlite:///locks.db?password=secret", "sqlite:////ABSOLUTE/PATH"),
         ("sqlite:///:memory:", "the path of a file"),
         ("kubernetes://me:secret@host", "NAMESPACE"),
+        ("memory://me:secret@host", "nothing after it"),
     ],
 )
 def test_invalid_url_is_explained_without_its_password(url: str, advice: str) -> None:
@@ -154,3 +167,14 @@ def test_python_without_sqlite3_is_not_told_to_install_an_extra(monkeypatch: pyt
         from_url("sqlite:///missing.db")
     with pytest.raises(ImportError, match="this Python was built without it"):
         _ = stores.SqliteStore
+
+
+@pytest.mark.full
+def test_star_import_leaves_out_the_stores_whose_extra_is_missing() -> None:
+    script = """
+import sys
+sys.modules.update(dict.fromkeys(["aiohttp", "asyncmy", "asyncpg", "kazoo", "lightkube", "sqlite3"]))
+from aioelect.stores import *
+print("RedisStore" in dir(), "MysqlStore" in dir())
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "True False\n"

@@ -7,7 +7,7 @@ from contextlib import aclosing
 import pytest
 
 from aioelect import StoreRejected
-from aioelect.stores._watchers import Watchers
+from aioelect.stores.base import Watchers
 from aioelect.testing import virtual_time
 
 
@@ -38,6 +38,25 @@ async def test_streams_that_end_at_once_are_reopened_with_backoff() -> None:
 async def test_streams_that_worked_for_a_while_are_reopened_promptly() -> None:
     streams, _ = await count_streams_and_hints(lambda: asyncio.sleep(20), 1000)
     assert streams == 50
+
+
+@virtual_time
+async def test_unexpected_error_in_a_stream_does_not_stop_the_polling(caplog: pytest.LogCaptureFixture) -> None:
+    async def fail() -> None:
+        raise KeyError("secret")
+
+    streams, hints = await count_streams_and_hints(fail, 100)
+    assert streams >= 10 and hints >= 90
+    assert caplog.text.count("KeyError") == 1 and "secret" not in caplog.text
+
+
+@virtual_time
+async def test_store_without_a_stream_is_polled() -> None:
+    hints = list[float]()
+    async with aclosing(Watchers(poll=1)) as watchers:
+        with watchers.watch("a", hints.append, waiting=True):
+            await asyncio.sleep(10.5)
+    assert len(hints) == 10
 
 
 @virtual_time

@@ -5,6 +5,8 @@ running event loop (`router`, `sentinel` or `cluster`). The router selects a ser
 the request. Waiters receive their notifications through `subscription`.
 """
 
-from aioelect.stores.redis.store import RedisStore, store_for, stores_of
+from aioelect.stores.redis.store import RedisStore
+from aioelect.stores.redis.store import store_for as store_for
+from aioelect.stores.redis.store import stores_of as stores_of
 
-__all__ = ["RedisStore", "store_for", "stores_of"]
+__all__ = ["RedisStore"]

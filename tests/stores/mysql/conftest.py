@@ -1,3 +1,5 @@
+"""Each test gets a new database, on each version of MySQL and MariaDB."""
+
 from collections.abc import AsyncIterator, Callable
 
 import pytest

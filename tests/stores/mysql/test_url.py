@@ -22,7 +22,11 @@ def secure(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     trustme.CA().cert_pem.write_to_path(folder / "other.pem")
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(pem := folder / "server.pem")
     with Mysql(request.param, ssl_cert=pem, ssl_key=pem) as server:
-        execute(server.url, "CREATE USER tls@localhost IDENTIFIED BY 'pw' REQUIRE SSL", "GRANT ALL ON app.* TO tls@localhost")
+        execute(
+            server.url,
+            "CREATE USER tls@localhost IDENTIFIED BY 'pw' REQUIRE SSL",
+            "GRANT ALL ON app.* TO tls@localhost",
+        )
         yield f"mysql+pymysql://tls:pw@{{}}:{server.port}/app?charset=utf8mb4&", folder
 
 
