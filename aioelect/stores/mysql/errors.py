@@ -29,6 +29,8 @@ _REJECTED = {
 
 def translate(error: Exception) -> StoreError:
     """Return the store error for an exception. An unknown error code counts as temporary, so the request is retried."""
+    if isinstance(error, StoreError):
+        return error
     if isinstance(error, TimeoutError):
         return StoreUnavailable("MySQL didn't respond in time", reason="timeout")
     if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):

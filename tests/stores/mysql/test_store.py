@@ -241,7 +241,7 @@ async def test_token_condition_of_the_fencing_guide_rejects_an_earlier_holder(ur
 
     def write(token: int, *, found_rows: bool = True) -> int:
         with connect(url, found_rows=found_rows) as connection, connection.cursor() as cursor:
-            return cursor.execute(re.sub(r":(\w+)", r"%(\1)s", update), {"sku": "a", "token": token})
+            return int(cursor.execute(re.sub(r":(\w+)", r"%(\1)s", update), {"sku": "a", "token": token}))
 
     async with FencedLock(url, "a") as earlier:
         assert write(earlier.token) == 1
