@@ -1,16 +1,39 @@
-"""The cost of waiting for locks and of holding them, and how that cost scales."""
+"""The cost of acquiring locks, waiting for them and holding them, and how that cost scales."""
 
 import asyncio
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from functools import partial
 
 from redis.asyncio import Redis
 
-from aioelect import LeaseLost
-from bench.harness import Rows, in_processes, resident_bytes
+from aioelect import FencedLock, LeaseLost
+from bench.harness import Rows, in_fresh_process, in_processes, resident_bytes
 from bench.libraries import HOST, LIBRARIES, TTL, MakeLock, connect
+from support.counting import count_bytecodes, count_iterations
 from support.servers import Server
+
+
+def counts(_quick: bool) -> Rows:
+    """The work for one lock.
+
+    The table shows the Python bytecodes and the event loop iterations that it takes to create, acquire and release an
+    uncontended lock. Unlike timings, these counts depend only on the versions of Python, the library and the server.
+    Target: fewer of both than redis-py.
+    """
+    yield "library", "bytecodes", "event loop iterations"
+    with Server() as server:
+        for library in "aioelect", "redis-py":
+            counters = count_bytecodes, count_iterations
+            yield library, *(f"{in_fresh_process(partial(_count, one, library, server.port)):,}" for one in counters)
+
+
+def _count(counter: Callable[[Callable[[], AbstractAsyncContextManager[object]]], int], library: str, port: int) -> int:
+    client = Redis(host=HOST, port=port)
+    if library == "aioelect":
+        return counter(lambda: FencedLock(client, "name", ttl=TTL))
+    return counter(lambda: client.lock("name", timeout=TTL))
 
 
 def idle(quick: bool) -> Rows:
@@ -22,9 +45,9 @@ def idle(quick: bool) -> Rows:
     ttl, seconds = (5, 0.5) if quick else (5, 10)
     with ExitStack() as stack:
         ports = {library: stack.enter_context(Server()).port for library in LIBRARIES}
-        counts = in_processes(*(partial(_count_commands, name, port, ttl, seconds) for name, port in ports.items()))
+        totals = in_processes(*(partial(_count_commands, name, port, ttl, seconds) for name, port in ports.items()))
     yield "library", "commands per ttl"
-    for library, count in zip(LIBRARIES, counts, strict=True):
+    for library, count in zip(LIBRARIES, totals, strict=True):
         yield library, f"{count * ttl / seconds:.1f}"
 
 

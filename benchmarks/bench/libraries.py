@@ -1,23 +1,31 @@
 """aioelect and the other libraries, with default settings. Only the pool size is tuned, in favour of the others."""
 
 import asyncio
+import secrets
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from functools import cache
+from pathlib import Path
+from typing import cast
 
+import asyncpg
 import coredis
 import coredis.patterns.lock
+import filelock
 import pottery
 import redis
 import redis_lock
 from redis.asyncio import BlockingConnectionPool, Redis
 
 import aioelect
+import aioelect.blocking
+import aioelect.stores
 
 if sys.version_info >= (3, 12):
     from grelmicro.coordination import Lock as GrelmicroLock
+    from grelmicro.providers.postgres import PostgresProvider
     from grelmicro.providers.redis import RedisProvider
 
 MakeLock = Callable[[str, int], AbstractAsyncContextManager[object]]  # takes a name and a ttl
@@ -74,6 +82,56 @@ async def _python_redis_lock(port: int, _tasks: int) -> AsyncIterator[MakeLock]:
         yield hold
 
 
+def _aioelect_blocking(client: redis.Redis) -> AbstractContextManager[object]:
+    return aioelect.blocking.FencedLock(client, "name", ttl=TTL)
+
+
+def _redis_py_blocking(client: redis.Redis) -> AbstractContextManager[object]:
+    return cast("AbstractContextManager[object]", client.lock("name", timeout=TTL))
+
+
+@asynccontextmanager
+async def _aioelect_at(url: str) -> AsyncIterator[MakeLock]:
+    store = aioelect.stores.from_url(url)
+    yield lambda name, ttl: aioelect.FencedLock(store, name, ttl=ttl)
+
+
+def _aioelect_sqlite(folder: Path) -> Connected:
+    return _aioelect_at(f"sqlite:///{folder}/locks.db")
+
+
+@asynccontextmanager
+async def _filelock(folder: Path) -> AsyncIterator[MakeLock]:
+    yield cache(lambda name, _ttl: filelock.AsyncFileLock(folder / name))
+
+
+@asynccontextmanager
+async def _lease_table(url: str) -> AsyncIterator[MakeLock]:
+    """The lock that people write themselves: one statement to acquire, and one to release. It serves one task."""
+    create = "CREATE TABLE IF NOT EXISTS leases (name text PRIMARY KEY, owner text, expires_at timestamptz)"
+    acquire = """
+        INSERT INTO leases VALUES ($1, $2, now() + $3 * interval '1 second')
+        ON CONFLICT (name) DO UPDATE SET owner = $2, expires_at = excluded.expires_at WHERE leases.expires_at < now()
+        RETURNING true
+    """
+    connection = await asyncpg.connect(url)
+    await connection.execute(create)
+
+    @asynccontextmanager
+    async def hold(name: str, ttl: int) -> AsyncIterator[None]:
+        owner = secrets.token_hex(16)
+        while not await connection.fetchval(acquire, name, owner, ttl):  # noqa: ASYNC110 - such a lock has to poll
+            await asyncio.sleep(0.1)
+        yield
+        await connection.execute("DELETE FROM leases WHERE name = $1 AND owner = $2", name, owner)
+
+    yield hold
+    await connection.close()
+
+
+BLOCKING_LIBRARIES = {"aioelect": _aioelect_blocking, "redis-py": _redis_py_blocking}
+FILE_LIBRARIES: dict[str, Callable[[Path], Connected]] = {"aioelect": _aioelect_sqlite, "filelock": _filelock}
+POSTGRES_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _lease_table}
 LIBRARIES = {
     "aioelect": _aioelect,
     "redis-py": _redis_py,
@@ -90,7 +148,16 @@ if sys.version_info >= (3, 12):
             # grelmicro's locks are meant to be declared once.
             yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
 
+    @asynccontextmanager
+    async def _grelmicro_postgres(url: str) -> AsyncIterator[MakeLock]:
+        async with PostgresProvider(url) as provider, provider.lock() as backend:
+            yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
+
     LIBRARIES["grelmicro"] = _grelmicro
+    POSTGRES_LIBRARIES["grelmicro"] = _grelmicro_postgres
+
+# The libraries that also run the cases for which comparing all of them would take too long.
+CLOSEST = [name for name in ("aioelect", "redis-py", "grelmicro") if name in LIBRARIES]
 
 
 def connect(library: str, port: int, tasks: int = 1) -> Connected:

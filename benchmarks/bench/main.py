@@ -4,10 +4,12 @@ import argparse
 import inspect
 import os
 import platform
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 
+import aioelect
 from bench import cost, fleet, kubernetes, latency, overload, scheduler, throughput
 from bench.harness import Chart, Rows
 from bench.libraries import LIBRARIES
@@ -17,10 +19,14 @@ from support.servers import find_binary
 RESULTS = Path(__file__).parents[1] / "results.md"
 CHARTS = Path(__file__).parents[2] / "docs" / "charts"
 CASES: dict[str, Callable[[bool], Rows]] = {
+    "counts": cost.counts,
     "alone": throughput.alone,
     "crowd": throughput.crowd,
     "tasks": throughput.tasks,
     "processes": throughput.processes,
+    "blocking": throughput.blocking,
+    "sqlite": throughput.sqlite,
+    "postgres": throughput.postgres,
     "waits": throughput.waits,
     "overload": overload.overload,
     "handover": latency.hand_over,
@@ -34,6 +40,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "deploy": fleet.deploy,
     "kubernetes": kubernetes.hand_over,
 }
+PROGRAMS = {"postgres": "postgres", "kubernetes": "kube-apiserver"}  # the cases that need `make servers`
 
 
 def main() -> None:
@@ -41,50 +48,68 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python benchmarks", description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--quick", action="store_true", help="only check that the cases work")
-    parser.add_argument("--write", action="store_true", help="also write benchmarks/results.md and docs/charts")
+    parser.add_argument("--write", action="store_true", help="also update these cases in results.md and docs/charts")
     args = parser.parse_args()
     if unknown := set(args.cases) - set(CASES):
         parser.error(f"unknown cases: {' '.join(unknown)}")
-    if args.write and (args.quick or args.cases):
-        parser.error("--write needs a full run")
+    if args.write and args.quick:
+        parser.error("--write can't publish a quick run")
     names = args.cases or list(CASES)
-    if "kubernetes" in names:
+    for name in [name for name in names if name in PROGRAMS]:
         try:
-            find_program("kube-apiserver")
+            find_program(PROGRAMS[name])
         except LookupError as error:
             if args.write or args.cases:
                 parser.error(str(error))
-            print(f"The Kubernetes case is left out, because {error}.\n")
-            names.remove("kubernetes")
+            print(f"The case {name} is left out, because {error}.\n")
+            names.remove(name)
 
-    lines = []
-    for item in _report(names, args.quick):
-        if isinstance(item, str):
-            print(item, flush=True)
-            lines.append(item)
-        elif args.write:
-            CHARTS.mkdir(exist_ok=True)
-            (CHARTS / f"{item.name}.svg").write_text(item.svg)
-    if args.write:
-        RESULTS.write_text("\n".join(lines) + "\n")
-
-
-def _report(names: list[str], quick: bool) -> Iterator[str | Chart]:
-    yield "# Benchmarks\n"
-    yield f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}, {find_binary().title};"
-    yield ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in LIBRARIES) + ".\n"
-    if "grelmicro" not in LIBRARIES:
-        yield "**grelmicro is left out, because it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n"
-    yield 'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.'
-    yield "In the first four cases, the libraries take turns in rounds of 0.8 s. With the server 1 ms away, the figures"
-    yield "are medians of three rounds. On loopback, there is one round. A result within 10% of its target meets it."
-    if quick:
-        yield "\n**A quick run is smaller than described, and its figures are not meaningful.**"
+    print(_introduction())
+    if args.quick:
+        print("**A quick run is smaller than described, and its figures are not meaningful.**\n")
     for name in names:
-        title, _, method = (inspect.getdoc(CASES[name]) or "").partition(".\n\n")
-        yield f"\n## {title}\n\n{method}\n"
-        items = list(CASES[name](quick))
-        header, *rows = [item for item in items if not isinstance(item, Chart)]
-        for row in header, ["---"] * len(header), *rows:
-            yield f"| {' | '.join(row)} |"
-        yield from (item for item in items if isinstance(item, Chart))
+        section, charts = _run(name, args.quick)
+        print(section, flush=True)
+        if args.write:
+            _write(section, charts)
+
+
+def _introduction() -> str:
+    others = [name for name in (*LIBRARIES, "filelock") if name != "aioelect"]
+    lines = [
+        "# Benchmarks\n",
+        ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in others) + ".\n",
+        'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.',
+        "In the tables that show locks/s and a relative figure, the libraries take turns in rounds of 0.8 s, and the",
+        "figures are medians of five rounds. A result within 10% of its target meets it.\n",
+    ]
+    if "grelmicro" not in LIBRARIES:
+        lines.append("**grelmicro is left out: it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n")
+    return "\n".join(lines)
+
+
+def _describe(name: str) -> tuple[str, str]:
+    """Return the heading and the method of a case, from its docstring."""
+    title, _, method = (inspect.getdoc(CASES[name]) or "").partition(".\n\n")
+    return f"## {title}", method
+
+
+def _run(name: str, quick: bool) -> tuple[str, list[Chart]]:
+    """Run a case, and return its section of the report and its charts."""
+    items = list(CASES[name](quick))
+    header, *rows = [item for item in items if not isinstance(item, Chart)]
+    table = "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+    machine = f"{os.cpu_count()} cores ({platform.machine()})"
+    setup = f"aioelect {aioelect.__version__}, Python {platform.python_version()}, {find_binary().title}, {machine}."
+    return "\n\n".join([*_describe(name), table, setup]) + "\n", [item for item in items if isinstance(item, Chart)]
+
+
+def _write(section: str, charts: list[Chart]) -> None:
+    """Replace one section of the results, and keep those of the other cases."""
+    _, *old = re.split(r"\n(?=## )", RESULTS.read_text())
+    by_heading = {text.partition("\n")[0]: text for text in (*old, section)}
+    headings = [_describe(name)[0] for name in CASES]
+    sections = [by_heading[heading] for heading in headings if heading in by_heading]
+    RESULTS.write_text("\n".join([_introduction(), *sections]))
+    for chart in charts:
+        (CHARTS / f"{chart.name}.svg").write_text(chart.svg)

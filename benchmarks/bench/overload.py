@@ -8,10 +8,8 @@ from typing import NamedTuple
 from aioelect import LeaseLost
 from bench import charts
 from bench.harness import Rows, in_fresh_process, in_processes
-from bench.libraries import LIBRARIES, TTL, connect
+from bench.libraries import CLOSEST, TTL, connect
 from support.servers import Server
-
-_COMPARED = [name for name in ("aioelect", "redis-py", "grelmicro") if name in LIBRARIES]
 
 
 class _Outcome(NamedTuple):
@@ -29,11 +27,11 @@ def overload(quick: bool) -> Rows:
     Target: no failures, and the held lock is not lost.
     """
     sizes = [100, 500] if quick else [1000, 5000, 20_000, 50_000]
-    rates: dict[str, list[float]] = {library: [] for library in _COMPARED}
-    failures: dict[str, list[int]] = {library: [] for library in _COMPARED}
+    rates: dict[str, list[float]] = {library: [] for library in CLOSEST}
+    failures: dict[str, list[int]] = {library: [] for library in CLOSEST}
     yield "burst", "library", "completed locks/s", "failures", "duration", "held lock"
     for size in sizes:
-        for library in _COMPARED:
+        for library in CLOSEST:
             with Server() as server:
                 [outcome] = in_processes(partial(_burst, library, server.port, size))
             rate = (size - outcome.failures) / outcome.seconds

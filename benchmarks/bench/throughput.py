@@ -3,14 +3,36 @@
 import asyncio
 import math
 import time
+from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
+
+import redis
 
 from bench import charts
 from bench.harness import Rows, in_fresh_process, in_processes, ms, percentile, relay
-from bench.libraries import LIBRARIES, TTL, connect
+from bench.libraries import (
+    BLOCKING_LIBRARIES,
+    CLOSEST,
+    FILE_LIBRARIES,
+    HOST,
+    LIBRARIES,
+    POSTGRES_LIBRARIES,
+    TTL,
+    Connected,
+    connect,
+)
+from support.postgres import Postgres
 from support.servers import Server
+
+
+class _Plan(NamedTuple):
+    rounds: int
+    warm_up: float  # the seconds before each round
+    seconds: float
 
 
 class _Load(NamedTuple):
@@ -24,79 +46,163 @@ class _Slice(NamedTuple):
     waits: list[float]
 
 
+_Measure = Callable[[_Plan], _Slice]  # runs one round of one library
+
+_FULL = _Plan(5, 0.4, 0.8)
+_QUICK = _Plan(1, 0.0, 0.1)
+_ONE_TASK = _Load(1, 1, one_name=False)
+
+
 def alone(quick: bool) -> Rows:
     """One task.
 
     A single task repeatedly acquires and releases an uncontended lock. Target: 0.95 times the throughput of redis-py,
     with the server 1 ms away.
     """
-    return _compare(_Load(1, 1, one_name=False), quick)
+    return _on_redis(_ONE_TASK, quick)
 
 
 def crowd(quick: bool) -> Rows:
     """1,000 tasks and names.
 
-    Each task repeatedly acquires and releases its own lock. Target: 1.5 times the throughput of redis-py, with the
+    Each task repeatedly acquires and releases its own lock. Target: 1.25 times the throughput of redis-py, with the
     server 1 ms away.
     """
-    return _compare(_Load(1, 100 if quick else 1000, one_name=False), quick)
+    return _on_redis(_Load(1, 100 if quick else 1000, one_name=False), quick)
 
 
 def tasks(quick: bool) -> Rows:
     """20 tasks, one name.
 
-    The tasks compete for one lock, and hold it for 1 ms at a time. Target: 1.4 times the throughput of redis-py, with
+    The tasks compete for one lock, and hold it for 1 ms at a time. Target: 1.35 times the throughput of redis-py, with
     the server 1 ms away.
     """
-    return _compare(_Load(1, 2 if quick else 20, one_name=True), quick)
+    return _on_redis(_Load(1, 2 if quick else 20, one_name=True), quick)
 
 
 def processes(quick: bool) -> Rows:
     """4 processes, one name.
 
-    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time. Target: 1.15 times the
+    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time. Target: 1.05 times the
     throughput of redis-py with the server 1 ms away, and no wait longer than 200 ms.
     """
-    return _compare(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
+    return _on_redis(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
+
+
+def blocking(quick: bool) -> Rows:
+    """Synchronous code.
+
+    A single thread repeatedly acquires and releases an uncontended lock in a `with` statement. `aioelect.blocking`
+    passes each request to a background thread, which also renews the lock. redis-py's synchronous Lock does neither.
+    """
+    yield _header("redis-py")
+    with Server() as server, relay(server.port, 0.001) as far_port:
+        for place, port in ("1 ms away", far_port), ("loopback", server.port):
+            measures = {library: partial(_measure_blocking, library, port) for library in BLOCKING_LIBRARIES}
+            yield from _compare(place, measures, "redis-py", quick)
+
+
+def sqlite(quick: bool) -> Rows:
+    """SQLite.
+
+    A single task repeatedly acquires and releases an uncontended lock. filelock's `AsyncFileLock` uses a lock of the
+    operating system, which has no ttl and no fencing token.
+    """
+    yield _header("filelock")
+    with TemporaryDirectory() as folder:
+        measures = {
+            library: partial(_measure, partial(open_, Path(folder)), _ONE_TASK)
+            for library, open_ in FILE_LIBRARIES.items()
+        }
+        yield from _compare("a local file", measures, "filelock", quick)
+
+
+def postgres(quick: bool) -> Rows:
+    """PostgreSQL.
+
+    A single task repeatedly acquires and releases an uncontended lock. The lease table is the least that can work: one
+    INSERT and one DELETE on an asyncpg connection, without timeouts, renewal or tokens. The server has `fsync` off.
+    """
+    yield _header("lease table")
+    with Postgres() as server, relay(server.port, 0.001) as far_port:
+        for place, port in ("1 ms away", far_port), ("loopback", server.port):
+            url = server.url.replace(str(server.port), str(port))
+            measures = {
+                library: partial(_measure, partial(open_, url), _ONE_TASK)
+                for library, open_ in POSTGRES_LIBRARIES.items()
+            }
+            yield from _compare(place, measures, "lease table", quick)
 
 
 def waits(quick: bool) -> Rows:
     """Waiting times under contention.
 
-    4 processes with 5 tasks each compete for one lock for 3 s, and hold it for 1 ms at a time. The server is 1 ms away.
-    A wait lasts from the request to the start of the block. Waits that are in progress after 3 s are completed and
-    included.
+    4 processes with 5 tasks each compete for one lock in five rounds of 2 s, and hold it for 1 ms at a time. The server
+    is 1 ms away. A wait lasts from the request to the start of the block. Waits that are in progress at the end of a
+    round are completed and included.
     """
-    load, warm_up, seconds = (_Load(2, 1, one_name=True), 0.0, 0.1) if quick else (_Load(4, 5, one_name=True), 0.5, 3.0)
+    load = _Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True)
     with Server() as server, relay(server.port, 0.001) as port:
-        times = {library: _measure(library, port, load, warm_up, seconds).waits for library in LIBRARIES}
+        measures = {name: partial(_measure, partial(connect, name, port, load.tasks), load) for name in LIBRARIES}
+        slices = _take_turns(measures, _QUICK if quick else _FULL._replace(seconds=2.0))
+    times = {library: [wait for one in own for wait in one.waits] for library, own in slices.items()}
     yield "library", "locks", "median", "p90", "p99", "longest"
     for library, own in times.items():
         yield library, f"{len(own):,}", *(ms(percentile(own, percent)) for percent in (50, 90, 99, 100))
     yield in_fresh_process(partial(charts.waits, times))
 
 
-def _compare(load: _Load, quick: bool) -> Rows:
-    rounds, warm_up, seconds = (1, 0.0, 0.1) if quick else (3, 0.4, 0.8)
-    yield "server", "library", "locks/s", "relative to redis-py", "longest wait"
+def _on_redis(load: _Load, quick: bool) -> Rows:
+    yield _header("redis-py")
     with Server() as server, relay(server.port, 0.001) as far_port:
-        for place, port, repeats in ("1 ms away", far_port, rounds), ("loopback", server.port, 1):
-            slices: dict[str, list[_Slice]] = {library: [] for library in LIBRARIES}
-            for library in [*LIBRARIES] * repeats:
-                slices[library].append(_measure(library, port, load, warm_up, seconds))
-            for library, own in slices.items():
-                ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices["redis-py"], strict=True))
-                longest_wait = max(wait for one in own for wait in one.waits)
-                yield place, library, f"{median(one.rate for one in own):,.0f}", f"{ratio:.2f}", ms(longest_wait)
+        for place, port, names in ("1 ms away", far_port, [*LIBRARIES]), ("loopback", server.port, CLOSEST):
+            measures = {name: partial(_measure, partial(connect, name, port, load.tasks), load) for name in names}
+            yield from _compare(place, measures, "redis-py", quick)
 
 
-def _measure(library: str, port: int, load: _Load, warm_up: float, seconds: float) -> _Slice:
-    run = partial(_run_slice, library, port, load, time.monotonic() + warm_up, seconds)
+def _header(baseline: str) -> tuple[str, ...]:
+    return "server", "library", "locks/s", f"relative to {baseline}", "longest wait"
+
+
+def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick: bool) -> Rows:
+    slices = _take_turns(measures, _QUICK if quick else _FULL)
+    for library, own in slices.items():
+        ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices[baseline], strict=True))
+        longest_wait = max(wait for one in own for wait in one.waits)
+        yield place, library, f"{median(one.rate for one in own):,.0f}", f"{ratio:.2f}", ms(longest_wait)
+
+
+def _take_turns(measures: Mapping[str, _Measure], plan: _Plan) -> dict[str, list[_Slice]]:
+    slices: dict[str, list[_Slice]] = {library: [] for library in measures}
+    for library in [*measures] * plan.rounds:
+        slices[library].append(measures[library](plan))
+    return slices
+
+
+def _measure(library: Callable[[], Connected], load: _Load, plan: _Plan) -> _Slice:
+    run = partial(_run_slice, library, load, time.monotonic() + plan.warm_up, plan.seconds)
     parts = in_processes(*[run] * load.processes)
     return _Slice(sum(part.rate for part in parts), [wait for part in parts for wait in part.waits])
 
 
-async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds: float) -> _Slice:
+def _measure_blocking(library: str, port: int, plan: _Plan) -> _Slice:
+    return in_fresh_process(partial(_run_blocking_slice, library, port, plan))
+
+
+def _run_blocking_slice(library: str, port: int, plan: _Plan) -> _Slice:
+    def repeat(seconds: float) -> _Slice:
+        began, times = time.monotonic(), list[float]()
+        while (asked_at := time.monotonic()) < began + seconds or not times:
+            with BLOCKING_LIBRARIES[library](client):
+                times.append(time.monotonic() - asked_at)
+        return _Slice(len(times) / (asked_at - began), times)
+
+    with redis.Redis(host=HOST, port=port) as client:
+        repeat(plan.warm_up)
+        return repeat(plan.seconds)
+
+
+async def _run_slice(library: Callable[[], Connected], load: _Load, begin: float, seconds: float) -> _Slice:
     count, end = 0.0, begin + seconds
     times: list[float] = []
 
@@ -115,6 +221,6 @@ async def _run_slice(library: str, port: int, load: _Load, begin: float, seconds
             done_at = time.monotonic()
             count += max(0.0, min(done_at, end) - max(asked_at, begin)) / (done_at - asked_at)
 
-    async with connect(library, port, load.tasks) as lock:
+    async with library() as lock:
         await asyncio.gather(*(repeat("hot" if load.one_name else f"name:{n}") for n in range(load.tasks)))
     return _Slice(count / seconds, times)

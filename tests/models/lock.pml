@@ -1,8 +1,8 @@
 /*
  * A lock on one Redis server, with expiry, pauses, reservations and a fence.
  *
- * It follows acquire.lua, renew.lua and release.lua. Time passes in ticks, between any two steps of a claim, so a claim
- * may be paused anywhere and for any time. The network may lose a request, delay it without limit, or repeat it.
+ * It follows acquire.lua, renew.lua, release.lua and DELEX. Time passes in ticks, between any two steps of a claim, so
+ * a claim may be paused anywhere and for any time. The network may lose, repeat or indefinitely delay a request.
  *
  * Properties:
  *   one_holder       Two claims never have a valid term at the same time.
@@ -72,6 +72,14 @@ inline serve_release(claim) {
     fi
 }
 
+/* DELEX or its fallback. It ignores the queue, and a reservation never equals the value of a claim. */
+inline serve_delete(claim) {
+    if
+    :: lock == claim -> lock = FREE; expires_in = 0
+    :: else
+    fi
+}
+
 inline confirm() {
 #ifdef WITHOUT_COUNTING_FROM_THE_SEND
     term_left[me] = TTL;
@@ -133,6 +141,7 @@ end:
         if
         :: acquire_sent[claim] -> serve_acquire(claim)
         :: release_sent[claim] -> serve_release(claim)
+        :: release_sent[claim] -> serve_delete(claim)
         :: lock == claim -> expires_in = TTL
         :: else
         fi;

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TypedDict
 
-from redis.asyncio import Redis
+from redis.asyncio import Connection, ConnectionPool, Redis
 
 import aioelect
 from aioelect import events
@@ -57,7 +57,9 @@ class Instance:
         self.checker = checker
         self.random = process.world.random
         self.options = Options(ttl=ttl, identity=process.name, listeners=[self._on_event])
-        self.store = make_store(servers, ttl)
+        # Every other instance uses the transport that leaves the socket to redis-py.
+        is_custom = int(process.name.rpartition(".")[2]) % 2 == 0
+        self.store = make_store(servers, ttl, _CustomConnection if is_custom else Connection)
         self.stopping = asyncio.Event()
         self.broken = False
         self.tasks: dict[asyncio.Task[None], Workload] = {}
@@ -114,6 +116,10 @@ class Instance:
         self.checker.controls.on_event(event)
 
 
-def make_store(servers: Sequence[str], ttl: float) -> RedisStore | QuorumStore:
-    clients = [Redis(host=server) for server in servers]
+class _CustomConnection(Connection):
+    pass
+
+
+def make_store(servers: Sequence[str], ttl: float, kind: type[Connection] = Connection) -> RedisStore | QuorumStore:
+    clients = [Redis.from_pool(ConnectionPool(connection_class=kind, host=server)) for server in servers]
     return RedisStore(clients[0]) if len(clients) == 1 else QuorumStore(clients, longest_ttl=ttl)

@@ -13,9 +13,9 @@ from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.redis.cluster import ClusterRouter, Seeds
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import unexpected
-from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.router import Router
 from aioelect.stores.redis.sentinel import SentinelRouter, Service
+from aioelect.stores.redis.transport import Command
 
 
 class Connections:

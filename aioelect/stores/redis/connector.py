@@ -14,7 +14,7 @@ from redis.backoff import NoBackoff
 
 Address = tuple[str, int]
 
-CONNECT_TIMEOUT = 30.0  # generous, since TCP, TLS, AUTH, CLIENT SETNAME and SELECT each take a round trip
+CONNECT_TIMEOUT = 30.0  # generous, since TCP, TLS and the handshake take several round trips
 
 # Client options whose names begin like this are not copied. Either they would tie the new connection to the client's
 # pool, or aioelect doesn't want the user's value.

@@ -17,15 +17,17 @@ import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import TypeVar
+from weakref import WeakKeyDictionary
 
 from redis.asyncio import Redis, SentinelConnectionPool
 
 from aioelect._core import timing
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
-from aioelect._util.tasks import spawn
+from aioelect._util.tasks import WaitGroup, spawn
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, StoreError, StoreRejected, StoreUnavailable
 from aioelect.stores.redis.voter import No, Voter, Yes
@@ -59,7 +61,7 @@ class QuorumStore:
             instance. A server that is new, was restarted or has lost its data grants no locks for this long.
 
     Raises:
-        ConfigurationError: If an argument is invalid.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> store = QuorumStore([Redis(host=host) for host in ("redis-a", "redis-b", "redis-c")])
@@ -67,7 +69,7 @@ class QuorumStore:
     """
 
     def __init__(self, clients: Iterable[Redis], *, prefix: str = "aioelect", longest_ttl: Duration = 30.0) -> None:
-        self._longest_ttl = validation.seconds("longest_ttl", longest_ttl, minimum=0.1, maximum=86400)
+        self._longest_ttl = validation.seconds("longest_ttl", longest_ttl, minimum=0.1, maximum=timing.MAX_TTL)
         validation.name("prefix", prefix)
         self._voters = [Voter(_independent(client), prefix, self._longest_ttl) for client in clients]
         addresses = [voter.address for voter in self._voters]
@@ -78,7 +80,7 @@ class QuorumStore:
         # which could otherwise remove a lock that a later round relies on.
         self._rounds = itertools.count(1)
         self._highest_token = 0
-        self._releases: set[asyncio.Task[object]] = set()
+        self._releases_by_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, WaitGroup] = WeakKeyDictionary()
 
     def __repr__(self) -> str:
         return f"<QuorumStore {', '.join(voter.address for voter in self._voters)}>"
@@ -90,10 +92,10 @@ class QuorumStore:
         fails or is cancelled, it may have taken effect on some of the servers.
 
         Raises:
-            StoreError: If a server rejects the request, or doesn't respond within `timeout` seconds.
+            StoreError: a server rejects the request, or doesn't respond within `timeout` seconds.
         """
         for voter in self._voters:
-            if error := await voter.reply_or_error(voter.commission(timeout=timeout)):
+            if error := await voter.reply_or_error(lambda voter: voter.commission(timeout=timeout)):
                 raise type(error)(f"{voter.address}: {error}", reason=error.reason)
 
     def check_ttl(self, ttl: float) -> None:
@@ -116,10 +118,7 @@ class QuorumStore:
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
         round_ = next(self._rounds)
-        requests = self._send(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
-        for request in requests.values():
-            self._finish_before_closing(request)
-        return self._verdict(await self._collect(requests, bool))
+        return await self._release(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         answers = await self._ask(lambda voter: voter.holder(name, timeout=timeout), lambda one: one and one.token)
@@ -130,10 +129,7 @@ class QuorumStore:
         return None if free >= self._majority else max(holders, key=lambda holder: holder.token or 0)
 
     async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
-        requests = self._send(lambda voter: voter.force_release(name, token, timeout=timeout))
-        for request in requests.values():
-            self._finish_before_closing(request)
-        return self._verdict(await self._collect(requests, bool))
+        return await self._release(lambda voter: voter.force_release(name, token, timeout=timeout))
 
     async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
         requests = self._send(lambda voter: voter.diagnose(timeout=timeout))
@@ -157,9 +153,9 @@ class QuorumStore:
             yield
 
     async def aclose(self) -> None:
-        loop = asyncio.get_running_loop()
-        if releases := [task for task in self._releases.copy() if task.get_loop() is loop]:
-            await asyncio.wait(releases, timeout=timing.RELEASE_TIMEOUT)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timing.RELEASE_TIMEOUT):
+                await self._releases().wait()
         await asyncio.gather(*(voter.aclose() for voter in self._voters))
 
     async def _round(self, claim: Claim, deadline: float, *, waiting: bool) -> Granted | Held | None:
@@ -184,9 +180,10 @@ class QuorumStore:
                 self._highest_token = max(self._highest_token, token)
                 return Granted(token)
 
+        withdraw = partial(Voter.release, claim=claim, round_=round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT)
         for voter in self._voters:
             if not isinstance(votes.get(voter), No):
-                self._finish_before_closing(spawn(_withdraw(voter, claim, round_)))
+                self._releases().spawn(voter.reply_or_error(withdraw))
         if len(tokens) + len(noes) < self._majority:
             raise self._no_majority(votes)
         if winner := next((no for no in noes if no.confirmed), None):
@@ -200,10 +197,13 @@ class QuorumStore:
         """
         return sorted(voter.backlog for voter in self._voters)[self._majority - 1] + _MAX_LAG
 
-    def _finish_before_closing(self, release: asyncio.Task[object]) -> None:
-        """Make `aclose()` wait for a release on one node, which may still be pending when the majority has replied."""
-        self._releases.add(release)
-        release.add_done_callback(self._releases.discard)
+    def _releases(self) -> WaitGroup:
+        """Return this loop's releases on single nodes. They may still be pending when the majority has replied."""
+        return self._releases_by_loop.setdefault(asyncio.get_running_loop(), WaitGroup())
+
+    async def _release(self, request: Callable[[Voter], Awaitable[bool]]) -> bool:
+        requests = {voter: self._releases().spawn(voter.reply_or_error(request)) for voter in self._voters}
+        return self._verdict(await self._collect(requests, bool))
 
     async def _ask(
         self, request: Callable[[Voter], Awaitable[T]], key: Callable[[T], Hashable]
@@ -211,10 +211,7 @@ class QuorumStore:
         return await self._collect(self._send(request), key)
 
     def _send(self, request: Callable[[Voter], Awaitable[T]]) -> dict[Voter, asyncio.Task[T | StoreError]]:
-        async def send(voter: Voter) -> T | StoreError:
-            return await voter.reply_or_error(request(voter))
-
-        return {voter: spawn(send(voter)) for voter in self._voters}
+        return {voter: spawn(voter.reply_or_error(request)) for voter in self._voters}
 
     async def _collect(
         self,
@@ -260,10 +257,6 @@ class QuorumStore:
             if one.run_id and one.run_id == other.run_id:
                 message = f"{one.address} and {other.address} are the same server: pass one client for each server"
                 raise StoreRejected(message, reason="clients")
-
-
-async def _withdraw(voter: Voter, claim: Claim, round_: int) -> None:
-    await voter.reply_or_error(voter.release(claim, round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT))
 
 
 def _independent(client: object) -> Redis:

@@ -3,7 +3,7 @@
 import os
 import re
 import secrets
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from typing import NamedTuple, TypeVar
 
@@ -16,9 +16,9 @@ from aioelect.errors import StoreError, StoreUnavailable
 from aioelect.stores.redis import diagnosis
 from aioelect.stores.redis.errors import checked, unexpected
 from aioelect.stores.redis.keys import Layout, lock_value, milliseconds
-from aioelect.stores.redis.pipeline import Command
 from aioelect.stores.redis.script_registry import Script, ScriptRegistry
 from aioelect.stores.redis.store import RedisStore
+from aioelect.stores.redis.transport import Command
 
 T = TypeVar("T")
 
@@ -155,13 +155,13 @@ class Voter:
         (reply,) = await self._connections.execute(self._register, command, timeout=timeout)
         checked(reply, self._register)
 
-    async def reply_or_error(self, request: Awaitable[T]) -> T | StoreError:
-        """Await a request, and return its error instead of raising it.
+    async def reply_or_error(self, request: Callable[["Voter"], Awaitable[T]]) -> T | StoreError:
+        """Send a request to this node, and return its error instead of raising it.
 
         The error is also logged. Otherwise, the failure of one node would go unnoticed until the majority is lost.
         """
         try:
-            return await request
+            return await request(self)
         except StoreError as error:
             if clock.now() >= self._quiet_until:
                 self._quiet_until = clock.now() + _WARN_EVERY

@@ -2,7 +2,9 @@
 
 import asyncio
 import time
+from collections import Counter
 from contextlib import suppress
+from typing import Any
 
 import pytest
 from redis.asyncio import Redis
@@ -13,7 +15,7 @@ from aioelect import (
     LeaseLost,
     StoreUnavailable,
 )
-from aioelect.stores import Granted, RedisStore
+from aioelect.stores import Claim, Granted, RedisStore
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, take
 from support.servers import Server
@@ -50,8 +52,7 @@ async def test_blocked_loop_causes_no_timeout(server: Server, redis: Redis) -> N
     store = RedisStore(redis)
     await cycle(store, "warm")
     asking = asyncio.create_task(ask(store, new_claim("a"), timeout=1))
-    for _ in range(2):  # one turn to queue the request, and one to write it
-        await asyncio.sleep(0)
+    await asyncio.sleep(0)  # the task writes its request
     time.sleep(1.1)
     assert server.call("EXISTS", key("a"))
     assert isinstance(await asking, Granted)
@@ -76,6 +77,26 @@ async def test_slow_connection_is_kept_after_a_timeout(proxy: Proxy) -> None:
     late.release()
     assert await reading is None
     assert {command.connection for command in proxy.commands if command.name == "GET"} == {0}
+
+
+async def test_attempt_after_a_timeout_uses_another_connection(proxy: Proxy) -> None:
+    store, claim = RedisStore(proxy.client()), new_claim("a")
+    await cycle(store, "warm")
+    proxy.black_hole(0)
+    with pytest.raises(StoreUnavailable, match="in time"):
+        await ask(store, claim, timeout=0.05)
+    assert isinstance(await ask(store, claim), Granted)
+
+
+async def test_renewals_do_not_pile_up_for_a_stalled_server(proxy: Proxy) -> None:
+    store, claims = RedisStore(proxy.client()), [new_claim(str(number)) for number in range(50)]
+    proxy.reply(times=None).hold()
+    while proxy.accepted < 10:
+        renewals = (store.renew(claim, timeout=0.02) for claim in claims)
+        errors = await asyncio.gather(*renewals, return_exceptions=True)
+        assert all(isinstance(error, StoreUnavailable) for error in errors)
+    await eventually(lambda: len(proxy.connections) <= 4)
+    assert max(Counter(command.connection for command in proxy.commands).values()) == len(claims)
 
 
 async def test_silent_connection_gets_no_new_requests_but_its_reply_counts(proxy: Proxy) -> None:
@@ -155,22 +176,29 @@ async def test_acquire_and_release_succeed_despite_lost_replies(server: Server, 
     await cycle(store, name)
     acquire = proxy.reply().cut()
     async with Lease(store, name, ttl=LONG):
-        release = proxy.reply("EVALSHA").cut()
+        release = proxy.reply().cut()
     assert acquire.hits and release.hits
     assert not server.call("EXISTS", key(name))
 
 
 async def test_undo_does_not_overtake_its_acquisition(server: Server, proxy: Proxy, name: str) -> None:
-    store = RedisStore(proxy.client())
-    await cycle(store, "warm")
+    undo_sent = asyncio.Event()
+
+    class Observed(RedisStore):
+        async def release(self, claim: Claim, **options: Any) -> bool:
+            undo_sent.set()  # the test resumes only after the next line has passed the request to a connection
+            return await super().release(claim, **options)
+
+    await cycle(RedisStore(proxy.client()), "warm")
     rule = proxy.request().hold()
-    acquiring = asyncio.create_task(FencedLock(store, name, ttl=LONG).acquire())
+    acquiring = asyncio.create_task(FencedLock(Observed(proxy.client()), name, ttl=LONG).acquire())
     await rule.reached()
     acquiring.cancel()
-    await asyncio.sleep(0.05)
+    await undo_sent.wait()
     rule.release()
     await asyncio.wait({acquiring})
     await eventually(lambda: server.call("KEYS", key(name, "*")) == [key(name, ":fence").encode()])
+    assert {command.connection for command in proxy.commands if key(name).encode() in command.args} == {1}
 
 
 async def test_holder_survives_a_hung_connection(proxy: Proxy, name: str) -> None:
