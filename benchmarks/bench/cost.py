@@ -20,7 +20,7 @@ def counts(_quick: bool) -> Rows:
 
     The table shows the Python bytecodes and the event loop iterations that it takes to create, acquire and release an
     uncontended lock. Unlike timings, these counts depend only on the versions of Python, the library and the server.
-    Target: fewer of both than redis-py.
+    Target: no more of either than redis-py.
     """
     yield "library", "bytecodes", "event loop iterations"
     with Server() as server:
