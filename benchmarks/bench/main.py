@@ -1,6 +1,7 @@
 """Benchmark aioelect against other libraries, and print the results as Markdown. Requires an idle Linux machine."""
 
 import argparse
+import gc
 import inspect
 import os
 import platform
@@ -64,6 +65,7 @@ def main() -> None:
             print(f"The case {name} is left out, because {error}.\n")
             names.remove(name)
 
+    gc.freeze()  # otherwise, a full collection in a forked process would copy and scan all the imported libraries
     print(_introduction())
     if args.quick:
         print("**A quick run is smaller than described, and its figures are not meaningful.**\n")
