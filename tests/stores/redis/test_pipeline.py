@@ -96,7 +96,8 @@ async def test_renewals_do_not_pile_up_for_a_stalled_server(proxy: Proxy) -> Non
         errors = await asyncio.gather(*renewals, return_exceptions=True)
         assert all(isinstance(error, StoreUnavailable) for error in errors)
     await eventually(lambda: len(proxy.connections) <= 4)
-    assert max(Counter(command.connection for command in proxy.commands).values()) == len(claims)
+    # A connection gets a second batch if it became ready just before the first one timed out.
+    assert max(Counter(command.connection for command in proxy.commands).values()) <= 2 * len(claims)
 
 
 async def test_silent_connection_gets_no_new_requests_but_its_reply_counts(proxy: Proxy) -> None:
