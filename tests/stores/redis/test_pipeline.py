@@ -79,13 +79,13 @@ async def test_slow_connection_is_kept_after_a_timeout(proxy: Proxy) -> None:
     assert {command.connection for command in proxy.commands if command.name == "GET"} == {0}
 
 
-async def test_attempt_after_a_timeout_uses_another_connection(proxy: Proxy) -> None:
-    store, claim = RedisStore(proxy.client()), new_claim("a")
+@pytest.mark.full
+async def test_caller_that_does_not_wait_gets_a_second_attempt_on_another_connection(proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
     await cycle(store, "warm")
-    proxy.black_hole(0)
-    with pytest.raises(StoreUnavailable, match="in time"):
-        await ask(store, claim, timeout=0.05)
-    assert isinstance(await ask(store, claim), Granted)
+    lost = proxy.reply(connection=0).drop()
+    async with FencedLock(store, name, ttl=7, wait=0):
+        assert lost.hits and proxy.commands[-1].connection == 1
 
 
 async def test_renewals_do_not_pile_up_for_a_stalled_server(proxy: Proxy) -> None:
