@@ -19,7 +19,7 @@ def counts(_quick: bool) -> Rows:
     """The work for one lock.
 
     The table shows the Python bytecodes and the event loop iterations that it takes to create, acquire and release an
-    uncontended lock. Unlike timings, these counts depend only on the versions of Python, the library and the server.
+    uncontended lock. Unlike timings, these counts hardly depend on the machine, but they differ between Pythons.
     Target: no more of either than redis-py.
     """
     yield "library", "bytecodes", "event loop iterations"

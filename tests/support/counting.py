@@ -1,4 +1,4 @@
-"""Counts the work of one acquisition and release. Unlike a timing, a count doesn't depend on the machine."""
+"""Counts the work of one acquisition and release. Unlike a timing, a count hardly depends on the machine."""
 
 import asyncio
 import inspect
