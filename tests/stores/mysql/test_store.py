@@ -113,7 +113,7 @@ async def test_locked_row_fails_only_its_own_request(url: str) -> None:
         for request in store.renew, store.release:
             a, b, c = await asyncio.gather(*(request(each, timeout=TIMEOUT) for each in claims), return_exceptions=True)
             assert a is c is True
-            assert isinstance(b, StoreUnavailable) and b.reason == "busy"
+            assert isinstance(b, StoreUnavailable) and b.reason == "locked"
 
 
 async def test_idle_connection_outlasts_a_short_wait_timeout(proxied: str, url: str, proxy: Proxy) -> None:
