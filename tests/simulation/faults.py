@@ -1,8 +1,11 @@
 """The faults. Each is a coroutine that disrupts one host or server, and restores it before it returns."""
 
 import asyncio
+import copy
 from collections.abc import Callable, Coroutine
+from unittest import mock
 
+from aioelect import StoreUnavailable
 from simulation import workloads
 from simulation.cluster import Cluster
 from simulation.health import Severity
@@ -10,6 +13,8 @@ from simulation.instance import Workload
 from simulation.network import BOTH, Impairment
 
 Fault = Callable[[Cluster, str], Coroutine[object, None, None]]
+
+_REQUESTS = "acquire", "renew", "read_record", "write_record"
 
 
 def _ttls(cluster: Cluster, shortest: float, longest: float) -> float:
@@ -127,6 +132,21 @@ async def latency(cluster: Cluster, host: str) -> None:
         await _impair(cluster, Impairment(host, delay=delay), _ttls(cluster, 0.5, 4))
 
 
+async def failing_requests(cluster: Cluster, host: str, method: str | None = None) -> None:
+    """Make one kind of request fail or hang, as a proxy or a missing permission can. All other requests still work."""
+    store, hangs = cluster.instances[host].store, cluster.random.random() < 0.5
+    method = method or cluster.random.choice([name for name in _REQUESTS if hasattr(store, name)])
+
+    async def fail(*_: object, timeout: float, **_options: object) -> None:
+        await asyncio.sleep(timeout if hangs else 0.001)
+        raise StoreUnavailable("a simulated failure", reason="timeout" if hangs else "connection")
+
+    await _at_any_step(cluster, host)
+    description = f"has every {method}() {'hang' if hangs else 'fail'}"
+    with cluster.health.incident(host, Severity.DISABLING, description), mock.patch.object(store, method, fail):
+        await asyncio.sleep(_ttls(cluster, 1, 8))
+
+
 async def failing_link(cluster: Cluster, host: str) -> None:
     """Delay the last renewal reply. A holder that measured its ttl from the reply would outlast its lock."""
     delay = _ttls(cluster, 0.25, 0.45)
@@ -174,6 +194,20 @@ async def data_loss(cluster: Cluster, server: str) -> None:
                         other.flush()
 
 
+async def old_snapshot(cluster: Cluster, server: str) -> None:
+    redis = cluster.servers[server]
+    snapshot = copy.deepcopy(redis.keyspace, {id(redis): redis})  # the keyspace refers to its server's clock
+    await asyncio.sleep(_ttls(cluster, 0.1, 3))
+    with cluster.health.incident(server, Severity.DISABLING, "restarts from an older snapshot"):
+        redis.stop()
+        await asyncio.sleep(_ttls(cluster, 0, cluster.random.choice([0.1, 2])))
+        redis.keyspace = snapshot
+        redis.start(keep_data=True)
+        cluster.health.data_lost = True
+        if len(cluster.servers) == 1:
+            cluster.health.locks_forgotten_at = cluster.world.now
+
+
 async def hang(cluster: Cluster, server: str) -> None:
     with cluster.health.incident(server, Severity.DISABLING, "hangs"):
         await _impair(cluster, Impairment(server=cluster.servers[server], blocked=True), _ttls(cluster, 0.1, 3))
@@ -197,8 +231,9 @@ HOST_FAULTS: list[Fault] = [
     slow_wall_clock,
     cut,
     latency,
+    failing_requests,
     failing_link,
     dead_sockets,
     resets,
 ]
-SERVER_FAULTS: list[Fault] = [restart, data_loss, hang, slow_server]
+SERVER_FAULTS: list[Fault] = [restart, data_loss, old_snapshot, hang, slow_server]

@@ -7,13 +7,14 @@ import random
 import re
 import string
 import traceback
+from contextlib import ExitStack
 
 from aioelect import AioelectError
 from simulation.checker import LONGEST_GAP
 from simulation.cluster import Cluster
 from simulation.determinism import make_deterministic
 from simulation.health import RECOVERY
-from simulation.network import Process
+from simulation.network import Impairment, Process
 from simulation.operations import Operator
 from simulation.scenarios import SCENARIOS, Scenario
 from simulation.workloads import (
@@ -51,8 +52,12 @@ def simulate(scenario_name: str, seed: int, *, trace: bool = False) -> World:
         clock.offset, clock.rate = offset, rate
         cluster.health.server_clocks_agree = False
     director = Process(cluster.network, "director", "director").create_task(_direct(cluster, scenario))
+    links = ExitStack()
+    for host, distance in zip(string.ascii_lowercase, scenario.distances, strict=False):
+        links.enter_context(cluster.network.impaired(Impairment(host, delay=(distance - 1) * scenario.latency)))
     try:
-        world.run_until(director.done)
+        with links:
+            world.run_until(director.done)
         if not world.violation:
             director.result()
             gc.collect()  # asyncio reports an unretrieved exception only when the task is collected
