@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from aioelect._core.settings import Settings
-from aioelect._core.store import Hint, RecordStore, Store
+from aioelect._core.store import DeletingStore, Hint, RecordStore, Store
 from aioelect.errors import ConfigurationError
 
 
@@ -32,6 +32,17 @@ class Records:
         """Write a record if its current value is `expected`, and return whether it was written."""
         async with self._settings.request() as request:
             return await self._store.write_record(name, value, expected=expected, timeout=request.timeout)
+
+    @property
+    def can_delete(self) -> bool:
+        """Whether the store supports `delete()`."""
+        return isinstance(self._store, DeletingStore)
+
+    async def delete(self, name: str, *, expected: str) -> bool:
+        """Delete a record if its current value is `expected`, and return whether it was deleted."""
+        assert isinstance(self._store, DeletingStore)
+        async with self._settings.request() as request:
+            return await self._store.delete_record(name, expected=expected, timeout=request.timeout)
 
     async def update(self, name: str, change: Callable[[str | None], str]) -> str:
         """Replace a record with `change(record)`, retrying after a conflicting write. Return the new record."""

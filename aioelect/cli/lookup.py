@@ -7,16 +7,14 @@ from collections.abc import Iterable, Sequence
 import click
 
 from aioelect import StoreRejected
-from aioelect._arguments import make_settings
 from aioelect.cli.inventory import list_names
-from aioelect.scheduler import JobStatus, list_schedulers
-from aioelect.scheduler._control import Control
+from aioelect.scheduler import JobStatus, Scheduler, list_schedulers
 from aioelect.stores import Store
 
 
 async def find_jobs(store: Store, scheduler: str) -> dict[str, JobStatus]:
     """Return the status of a scheduler's jobs. Raise ClickException if the scheduler has none."""
-    return await _control(store, scheduler).status(await _find_names(store, scheduler))
+    return await Scheduler(store, scheduler).status(await _find_names(store, scheduler))
 
 
 async def find_job(store: Store, scheduler: str, job: str) -> JobStatus:
@@ -26,7 +24,7 @@ async def find_job(store: Store, scheduler: str, job: str) -> JobStatus:
     """
     jobs = await _find_names(store, scheduler)
     if job in jobs:
-        return (await _control(store, scheduler).status([job]))[job]
+        return (await Scheduler(store, scheduler).status([job]))[job]
     advice = _suggest(job, jobs) or f"List its jobs with {command('jobs', scheduler)}."
     raise click.ClickException(f"the scheduler {scheduler!r} has no job named {job!r}. {advice}")
 
@@ -51,12 +49,8 @@ def command(*arguments: str) -> str:
     return f"`aioelect {shlex.join(arguments)}`"
 
 
-def _control(store: Store, scheduler: str) -> Control:
-    return Control(make_settings(store, scheduler, "job", ttl=15), {})
-
-
 async def _find_names(store: Store, scheduler: str) -> list[str]:
-    if jobs := await _control(store, scheduler).names():
+    if jobs := await Scheduler(store, scheduler).list_jobs():
         return jobs
     others = set(await list_schedulers(store)) - {scheduler}
     advice = _suggest(scheduler, others) or "Check --store and --prefix, or list the schedulers with `aioelect jobs`."

@@ -14,46 +14,32 @@ from datetime import datetime
 from aioelect._group.roster import Roster
 from aioelect.scheduler import _rules
 from aioelect.scheduler._job import Job
-from aioelect.scheduler._record import Proposal, Record
+from aioelect.scheduler._record import Record
 
 _CANDIDATES = 2
 
 
-def assign(job: Job, record: Record, roster: Roster, me: str, *, since: datetime, now: datetime) -> Record:
-    """Return the record with the member `me` as the job's assignee or backup, if it ranks high enough.
+def assign(job: Job, record: Record, roster: Roster, me: str, now: datetime) -> Record:
+    """Return the record with the member `me` as a candidate, if it ranks high enough. Return `record` if it is unchanged.
 
-    The stored schedule stays in effect as long as the assignee or the backup uses it, so an aborted deploy changes
-    nothing. If `me` has a different schedule, it only records that schedule as a proposal. When no assignee or backup
-    with the old schedule is left, the new schedule takes effect, backdated to the time of the proposal.
+    The stored schedule stays in effect as long as another candidate uses it, so an aborted deploy changes nothing.
     """
-    schedule, proposal = str(job.schedule), record.proposal
     others = [key for key in record.candidates if key != me and key in roster.members]
-    if proposal and proposal.schedule == schedule != record.schedule and proposal.member not in roster.members:
-        # The member that proposed our schedule may only have dropped out of the group during a store outage. Take over
-        # its proposal, so that the time from which the schedule applies is kept.
-        proposal = replace(proposal, member=me)
-    if proposal and (
-        proposal.member not in roster.members or (proposal.member == me and proposal.schedule != schedule)
-    ):
-        proposal = None
-    if record.schedule != schedule:
+    if record.schedule != str(job.schedule):
         if others:
-            candidates = tuple(key for key in record.candidates if key != me)
-            return replace(record, candidates=candidates, proposal=proposal or Proposal(schedule, since, me))
-        if proposal and proposal.schedule == schedule:
-            since = min(since, proposal.since)
-        record, proposal = _rules.adopt(job, record, since, now), None
-    record = _rules.backdate(job, record, since)
+            return withdraw(record, me)
+        record = _rules.adopt(job, record, now)
     candidates = tuple(sorted([me, *others], key=lambda key: roster.rank(key, job.name), reverse=True)[:_CANDIDATES])
-    if me not in candidates and me not in record.candidates:
+    if candidates == record.candidates or me not in (*candidates, *record.candidates):
         return record
-    return replace(record, candidates=candidates, proposal=proposal)
+    return replace(record, candidates=candidates)
 
 
 def withdraw(record: Record, me: str) -> Record:
-    """Return the record with `me` no longer the job's assignee or backup, and without any schedule it proposed."""
-    proposal = None if record.proposal and record.proposal.member == me else record.proposal
-    return replace(record, candidates=tuple(key for key in record.candidates if key != me), proposal=proposal)
+    """Return the record with `me` no longer a candidate. Return `record` if it is unchanged."""
+    if me not in record.candidates:
+        return record
+    return replace(record, candidates=tuple(key for key in record.candidates if key != me))
 
 
 def assignee(record: Record) -> str | None:

@@ -2,16 +2,17 @@
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from aioelect._core.term import LockTerm
 from aioelect._util import clock
 from aioelect._util.tasks import current_task, join
 from aioelect.errors import AioelectError
 from aioelect.events import Outcome
-from aioelect.scheduler._job import Job, Run
+from aioelect.scheduler._job import Job, Middleware, Run
 
 
 class Result(NamedTuple):
@@ -22,9 +23,11 @@ class Result(NamedTuple):
     error: BaseException | None
 
 
-async def call_job(job: Job, run: Run, term: LockTerm, is_shutting_down: Callable[[], bool]) -> Result:
+async def call_job(
+    job: Job, run: Run, term: LockTerm, middleware: Sequence[Middleware], is_shutting_down: Callable[[], bool]
+) -> Result:
     """Run the job's function, and wait until it has ended."""
-    call = _Call(partial(job.function, run) if job.takes_run else job.function)
+    call = _Call(job, run, middleware)
     began = clock.now()
     finished = term.start_task(partial(call.run, term))
     timed_out = all_cancelled = False
@@ -38,7 +41,7 @@ async def call_job(job: Job, run: Run, term: LockTerm, is_shutting_down: Callabl
         term.abort()
     await join(finished)
 
-    duration = clock.now() - began
+    duration, error = clock.now() - began, call.take_error()
     if timed_out:
         return Result("timed out", duration, TimeoutError(f"the job took longer than {job.timeout:g} s"))
     if term.error:  # raised by a task that the job started with `start_soon()`
@@ -46,8 +49,8 @@ async def call_job(job: Job, run: Run, term: LockTerm, is_shutting_down: Callabl
     if call.returned:
         return Result("succeeded", duration, None)
     if all_cancelled or is_shutting_down() or not term.is_valid:
-        return Result("interrupted", duration, call.error)
-    return Result("failed", duration, call.error or AioelectError("the job was cancelled before it had finished"))
+        return Result("interrupted", duration, error)
+    return Result("failed", duration, error or AioelectError("the job was cancelled before it had finished"))
 
 
 class _Call:
@@ -56,22 +59,48 @@ class _Call:
     The state of its task can't be used for that, because the task may be cancelled while its thread runs to completion.
     """
 
-    def __init__(self, function: Callable[[], object]) -> None:
+    def __init__(self, job: Job, run: Run[Any], middleware: Sequence[Middleware]) -> None:
         self.returned = False
-        self.error: BaseException | None = None
-        self._function = function
+        self._error: BaseException | None = None
+        self._function: Callable[[], object] = partial(job.function, run) if job.takes_run else job.function
+        self._run = run
+        self._middleware = middleware
+
+    def take_error(self) -> BaseException | None:
+        """Return the function's exception, and drop our reference to it.
+
+        Its traceback refers to this object. That cycle would keep the job's local variables alive until the next full
+        garbage collection.
+        """
+        error, self._error = self._error, None
+        return error
 
     async def run(self, term: LockTerm) -> None:
         try:
-            is_async = inspect.iscoroutinefunction(self._function)
-            result = self._function() if is_async else await term.to_thread(self._run_sync)
-            if inspect.isawaitable(result):  # a lambda may return a coroutine, too
-                await result
-            self.returned = True
+            if inspect.iscoroutinefunction(self._function):
+                with self._enter_middleware():
+                    await self._function()
+            elif awaitable := await term.to_thread(self._run_sync):  # a lambda may return a coroutine, too
+                with self._enter_middleware():
+                    await awaitable
+            self.returned = self._error is None
         except (Exception, SystemExit) as error:  # noqa: BLE001 - recorded and logged by the caller
-            self.error = error
+            self._error = error
 
-    def _run_sync(self) -> object:
-        result = self._function()
-        self.returned = not inspect.isawaitable(result)
-        return result
+    def _run_sync(self) -> Awaitable[object] | None:
+        try:
+            with self._enter_middleware():
+                result = self._function()
+                if inspect.isawaitable(result):
+                    return result
+            self.returned = True
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - the thread's future would form a cycle with it
+            self._error = error
+        return None
+
+    @contextmanager
+    def _enter_middleware(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for middleware in self._middleware:
+                stack.enter_context(middleware(self._run))
+            yield

@@ -17,7 +17,8 @@ class FinishedRun:
         due: when the run was due.
         started: when the last attempt started. For a missed run, it is when the run was found to be too late.
         duration: how many seconds the last attempt took. It is None if that is unknown, for example after a crash.
-        outcome: "succeeded", "failed", "timed out", "crashed", "cancelled" or "missed".
+        outcome: "succeeded", "failed", "timed out", "crashed", "cancelled" or "missed". If several runs are missed at
+            once, only the last of them is recorded.
         error: the type and message of the exception, or another description of the failure. It is truncated to 300
             characters.
         attempts: how many attempts the run had.
@@ -38,22 +39,6 @@ def prepend(history: str, run: FinishedRun) -> str:
     duration = None if run.duration is None else round(run.duration, 3)
     row = run.due.isoformat(), run.started.isoformat(), duration, run.outcome, run.error, run.attempts, run.identity
     return "\n".join([json.dumps(row, separators=(",", ":")), *history.splitlines()[: _LENGTH - 1]])
-
-
-def due_times_since(history: str, since: datetime) -> list[datetime] | None:
-    """Return the due times of all runs that finished after `since`, or None if the history may not have them all."""
-    try:
-        runs = parse(history)
-    except (ValueError, TypeError):
-        return None
-    if len(runs) >= _LENGTH and runs[-1].started > since:
-        return None
-    return [run.due for run in runs if run.due > since]
-
-
-def contains(history: str, due: datetime) -> bool:
-    """Return whether a run with this due time has finished."""
-    return f'["{due.isoformat()}"' in history
 
 
 def parse(history: str) -> list[FinishedRun]:

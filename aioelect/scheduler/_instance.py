@@ -1,7 +1,11 @@
 """`Instance`: a scheduler in this process from its start to its stop, with a `Worker` for each job."""
 
-import contextvars
-from collections.abc import Collection, Iterable
+import asyncio
+import itertools
+import math
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from functools import partial
+from typing import TypeVar
 
 from aioelect._core.poller import Poller
 from aioelect._core.records import Records
@@ -10,102 +14,146 @@ from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
 from aioelect.errors import StoreError
-from aioelect.scheduler._group import Group
 from aioelect.scheduler._index import job_index, scheduler_index
 from aioelect.scheduler._job import Job
-from aioelect.scheduler._slots import Slots
+from aioelect.scheduler._peers import Peers
+from aioelect.scheduler._runner import RunOptions
+from aioelect.scheduler._schedules import utc_now
 from aioelect.scheduler._worker import Shared, Worker
 
+T = TypeVar("T")
+
+_READERS = 32  # few enough that thousands of jobs don't queue in front of the application's locks
+_BATCH = 100  # how many jobs are handled before other tasks may run
 _CHECK_INDEX_EVERY = 86400.0
+_CHECK_INDEX_WITHIN = 1.0  # after a record was found missing; many records may follow
 
 
 class Instance:
-    """Joins the scheduler's group, runs a worker for each job, and keeps the jobs in the store's list of jobs."""
+    """Joins the scheduler's group, serves a worker for each job, and keeps the jobs in the store's list of jobs.
 
-    def __init__(self, settings: Settings, jobs: Iterable[Job], *, concurrency: int, state: object) -> None:
+    A fixed number of readers serve the workers that need to read their record. The job that is due first is served
+    first, so that reassigning thousands of jobs delays no run.
+
+    Args:
+        jobs: the scheduler's jobs. Call `put()` or `remove()` whenever this mapping changes.
+    """
+
+    def __init__(self, settings: Settings, jobs: Mapping[str, Job], options: RunOptions) -> None:
+        def poller() -> Poller:
+            return Poller(Retry(settings, "record", persistent=True, reached=True))
+
         self._settings = settings
-        self._indexer = Poller(Retry(settings, "record", persistent=True, reached=True))
-        self._group = Group(settings, on_members=self._on_members, on_vacancies=self._on_vacancies)
+        self._jobs = jobs
+        self._started_at = utc_now()
+        self._workers: dict[str, Worker] = {}
+        self._queue = asyncio.PriorityQueue[tuple[float, int, Worker]]()
+        self._arrivals = itertools.count()
+        self._readers = [poller() for _ in range(_READERS)]
+        self._indexer, self._sweeper = poller(), poller()
+        self._read_all = False
+        self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
         # If a job's record is missing, the store may have lost its data, so the index is checked too.
-        self._shared = Shared(
-            settings, Records(settings, "Scheduler"), self._group, Slots(concurrency), state, self._indexer.wake
-        )
-        self._workers = {job.name: Worker(job, self._shared) for job in jobs}
-        # An ordered set. It includes the workers of removed jobs until they have ended.
-        self._running: dict[Worker, None] = {}
-        # A job that is added during a web request must not inherit that request's context variables.
-        self._context = contextvars.copy_context()
-        self._started = self._stopped = False
+        on_missing = partial(self._indexer.wake, _CHECK_INDEX_WITHIN)
+        self._shared = Shared(settings, Records(settings, "Scheduler"), self._peers, options, self._enqueue, on_missing)
 
     def put(self, job: Job) -> None:
         """Add or replace a job."""
         if worker := self._workers.get(job.name):
             worker.replace_job(job)
-            return
-        worker = self._workers[job.name] = Worker(job, self._shared)
-        if self._started and not self._stopped:
-            self._start(worker)
+        else:
+            self._workers[job.name] = Worker(job, self._shared, utc_now())
+            self._workers[job.name].refresh()
             self._indexer.wake()
 
     async def remove(self, name: str) -> None:
         """Remove a job, and wait for its current attempt."""
-        await self._workers.pop(name).remove()
+        if worker := self._workers.pop(name, None):
+            await worker.remove()
 
     def terms(self) -> list[LockTerm]:
         """Return the terms of the running jobs."""
-        return [term for worker in self._running.copy() if (term := worker.term)]
+        return [term for runner in self._shared.runners.copy() if (term := runner.term)]
 
     def store_error(self) -> StoreError | None:
-        """Return the error of the last membership request, or None if it succeeded."""
-        return self._group.membership.error
+        """Return the error of the last membership request, or else an error that keeps a job from running."""
+        errors = (worker.error for worker in self._workers.copy().values())
+        return self._peers.membership.error or next(filter(None, errors), None)
 
     def drain(self) -> None:
         """Leave the group, and give the running jobs `shutdown_timeout` to finish."""
-        self._stopped = True
-        self._group.membership.stop()
-        self._indexer.stop()
-        for worker in self._running:
-            worker.drain()
+        self._shared.stopped = True
+        self._peers.membership.stop()
+        for poller in self._indexer, self._sweeper, *self._readers:
+            poller.stop()
+        for runner in self._shared.runners:
+            runner.drain()
 
     def abort(self) -> None:
         """Cancel the running jobs, and leave the group."""
-        for worker in self._running:
-            worker.abort()
+        for runner in self._shared.runners:
+            runner.abort()
         self.drain()
 
     async def run(self) -> None:
         """Run the jobs until `drain()` or `abort()`. Raise `StoreRejected` if the first request fails permanently."""
-        if self._stopped:
+        if self._shared.stopped:
             return
-        self._started = True
-        membership = spawn(self._group.membership.run())
-        self._shared.tasks.spawn(self._indexer.run(self._update_index))
-        for worker in self._workers.values():
-            self._start(worker)
+        membership, tasks = spawn(self._peers.membership.run()), self._shared.tasks
+        tasks.spawn(self._indexer.run(self._update_index))
+        tasks.spawn(self._sweeper.run(self._sweep))
+        for reader in self._readers:
+            tasks.spawn(reader.run(self._serve_next))
         try:
             await join(membership, on_cancel=self.abort)
         finally:
             self.drain()
-            await wait_fully(self._shared.tasks.wait, on_cancel=self.abort)
+            await wait_fully(self._finish, on_cancel=self.abort)
         membership.result()
 
-    def _start(self, worker: Worker) -> None:
-        self._running[worker] = None
-        task = self._context.run(self._shared.tasks.spawn, worker.run())
-        task.add_done_callback(lambda _: self._running.pop(worker))
+    async def _finish(self) -> None:
+        await self._shared.tasks.wait()
+        async for worker in _in_batches(self._workers.values()):
+            worker.close()
 
-    def _on_members(self) -> None:
-        for worker in self._workers.values():
-            worker.follow_roster()
+    def _enqueue(self, needed_at: float, worker: Worker) -> None:
+        self._queue.put_nowait((needed_at, next(self._arrivals), worker))
+
+    async def _serve_next(self) -> float:
+        *_, worker = await self._queue.get()
+        await self._peers.wait_until_member()
+        await worker.sync()
+        return 0.0
+
+    async def _sweep(self) -> float:
+        """Create the missing workers, and let all workers react to the current members."""
+        await self._peers.wait_until_member()
+        read_all, self._read_all = self._read_all, False
+        async for name in _in_batches(self._jobs):
+            if name in self._jobs and name not in self._workers:
+                self._workers[name] = Worker(self._jobs[name], self._shared, self._started_at)
+            if worker := self._workers.get(name):
+                (worker.refresh if read_all else worker.follow_roster)()
+        return math.inf
 
     def _on_vacancies(self, jobs: Collection[str] | None) -> None:
-        for name in self._workers if jobs is None else jobs:
-            if worker := self._workers.get(name):
-                worker.refresh()
+        if jobs is None:
+            self._read_all = True
+            self._sweeper.wake()
+        for worker in filter(None, map(self._workers.get, jobs or ())):
+            worker.refresh()
 
     async def _update_index(self) -> float:
-        await self._group.wait_until_member()
+        await self._peers.wait_until_member()
         scheduler = self._settings.name
-        await job_index(self._settings, scheduler).update(lambda names: names.union(self._workers))
+        await job_index(self._settings, scheduler).update(lambda names: names.union(self._jobs))
         await scheduler_index(self._settings).update(lambda names: names | {scheduler})
         return _CHECK_INDEX_EVERY
+
+
+async def _in_batches(items: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate over a copy of the items, without blocking the event loop for long."""
+    for number, item in enumerate(list(items), 1):
+        yield item
+        if number % _BATCH == 0:
+            await asyncio.sleep(0)

@@ -1,14 +1,18 @@
 """The stored state of a job: one JSON record, which is changed only by compare-and-set. All times are in UTC."""
 
 import json
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import MISSING, Field, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin
 
 from aioelect._util import validation
 from aioelect.errors import StoreRejected
-from aioelect.scheduler._jobs import check_job_name
+from aioelect.scheduler._registry import check_job_name
+from aioelect.scheduler._schedules import EPOCH
+
+DAMAGED = "damaged record"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,34 +36,21 @@ class Attempt(_Part):
     number: int = 1
     failures: int = 0
     crashes: int = 0
+    interruptions: int = 0  # by shutdowns
     retry_at: datetime | None = None  # when the next attempt may start; None while this one is running
     error: str | None = None  # the error of the latest attempt that had one
     cancelled: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal(_Part):
-    """A changed schedule that is not in effect yet, because other instances still use the old one.
-
-    Attributes:
-        schedule: the description of the new schedule.
-        since: the time from which the new schedule will apply, once it takes effect.
-        member: the ID of the instance that proposed it.
-    """
-
-    schedule: str
-    since: datetime
-    member: str
-
-
-@dataclass(frozen=True, slots=True)
 class Record(_Part):
-    """The state of a job."""
+    """The state of a job. A record without a schedule stands for a job that is new, or has been forgotten."""
 
-    created: datetime
-    cursor: datetime  # how far the schedule has been processed: runs due up to this time have begun or were skipped
-    schedule: str  # the schedule that is in effect
-    next_due: datetime
+    # Every write increases the revision, so a revision that goes down shows that the store has lost data.
+    revision: int = 0
+    schedule: str | None = None  # the schedule that is in effect
+    cursor: datetime = EPOCH  # runs that were due up to this time have begun or were skipped
+    next_due: datetime = EPOCH
     jitter: float = 0.0
     paused: bool = False
     requested: datetime | None = None  # when an extra run was requested, if it has not started yet
@@ -70,16 +61,6 @@ class Record(_Part):
     # The IDs of the instance that runs the job and of its backup, highest rank first.
     candidates: tuple[str, ...] = ()
     failed_on: str | None = None  # the member that made the latest failed attempt
-    proposal: Proposal | None = None
-    # The schedule that the current one replaced, and its cursor at that time. They let a rollback catch up. The cursor
-    # is cleared when the current schedule begins its first run.
-    previous_schedule: str | None = None
-    previous_cursor: datetime | None = None
-    # The due times of the runs that have begun while `proposal` was waiting. The new schedule is backdated when it
-    # takes effect, and must not repeat these runs.
-    covered: tuple[datetime, ...] = ()
-    adopted_from: datetime | None = None  # the time from which the latest schedule change applies
-    generation: str | None = None  # changes with each `forget()`
 
     @property
     def running(self) -> Attempt | None:
@@ -94,33 +75,20 @@ class Record(_Part):
         return retry_at or requested or self.next_due + timedelta(seconds=self.jitter)
 
 
-@dataclass(frozen=True, slots=True)
-class Forgotten(_Part):
-    """The deletion marker that `forget()` writes in place of a job's record.
-
-    Instances restore a missing record from their own copies. The marker tells them that the deletion was intended.
-    """
-
-    forgotten: str
-
-
 def record_name(scheduler: str, job: str) -> str:
     """Return the name of a job's record."""
     return validation.name("name", f"job:{scheduler}:{check_job_name(job)}")
 
 
-def encode(record: Record | Forgotten) -> str:
-    """Serialize a record for the store."""
+def encode(record: Record) -> str:
+    """Serialize a record for the store. Fields that have their default value are omitted."""
     return json.dumps(record, default=_dump, separators=(",", ":"))
 
 
-def decode(name: str, text: str | None) -> Record | Forgotten | None:
-    """Return the record, or raise StoreRejected if it is damaged."""
-    if text is None:
-        return None
+def decode(name: str, text: str | None) -> Record:
+    """Return the record, which is empty if `text` is None. Raise StoreRejected if it is damaged."""
     try:
-        data = json.loads(text)
-        return _load(Forgotten, data) if "forgotten" in data else _load(Record, data)
+        return Record() if text is None else _load(Record, json.loads(text))
     except (ValueError, TypeError, OverflowError) as error:
         raise damaged(name, error) from None
 
@@ -128,24 +96,30 @@ def decode(name: str, text: str | None) -> Record | Forgotten | None:
 def damaged(name: str, error: Exception) -> StoreRejected:
     """Return the error for a record that can't be parsed."""
     message = f"the record {name!r} is damaged ({error}): reset the job with scheduler.forget()"
-    return StoreRejected(message, name=name, reason="damaged record")
+    return StoreRejected(message, name=name, reason=DAMAGED)
 
 
-def _dump(value: datetime | _Part) -> object:
-    if isinstance(value, datetime):
-        return value.isoformat()
-    known = {each.name: getattr(value, each.name) for each in fields(value)}
-    return known.pop("unknown") | known
+@cache
+def _fields(cls: type[_Part]) -> list[Field[object]]:
+    return [each for each in fields(cls) if each.name != "unknown"]
+
+
+def _dump(part: datetime | _Part) -> object:
+    if isinstance(part, datetime):
+        return part.isoformat()
+    known = {each.name: value for each in _fields(type(part)) if (value := getattr(part, each.name)) != each.default}
+    return part.unknown | known
 
 
 def _load(cls: type[T], data: object) -> T:
     """Build a dataclass from JSON, checking each field against its annotation."""
     if not isinstance(data, dict):
         raise TypeError(f"{cls.__name__} is not a JSON object")
-    values: dict[str, Any] = {}
-    for each in fields(cls):
-        if each.name != "unknown" and (each.name in data or each.default is MISSING):
-            values[each.name] = _load_value(each.name, each.type, data.pop(each.name, None))
+    values: dict[str, Any] = {
+        each.name: _load_value(each.name, each.type, data.pop(each.name, None))
+        for each in _fields(cls)
+        if each.name in data or each.default is MISSING
+    }
     return cls(**values, unknown=data)
 
 
@@ -158,6 +132,6 @@ def _load_value(name: str, kind: Any, value: object) -> object:
         return datetime.fromisoformat(value).astimezone(UTC)
     if get_origin(kind) is tuple and isinstance(value, list):
         return tuple(_load_value(name, get_args(kind)[0], item) for item in value)
-    if kind in (Attempt, Proposal):
-        return _load(kind, value)
+    if kind is Attempt:
+        return _load(Attempt, value)
     raise TypeError(f"invalid {name}")

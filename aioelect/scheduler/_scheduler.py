@@ -1,4 +1,4 @@
-"""The public `Scheduler` class. `_assignment.py`, `_worker.py` and `_attempt.py` show how a job is run."""
+"""The public `Scheduler` class. `_assignment.py`, `_worker.py` and `_runner.py` show how a job is run."""
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -12,11 +12,13 @@ from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.events import Listener
+from aioelect.scheduler._concurrency import ConcurrencyLimit
 from aioelect.scheduler._control import Control, JobStatus, unknown_job
 from aioelect.scheduler._history import FinishedRun
 from aioelect.scheduler._instance import Instance
-from aioelect.scheduler._job import Job
-from aioelect.scheduler._jobs import JobRegistry, Jobs, check_collections
+from aioelect.scheduler._job import Job, Middleware
+from aioelect.scheduler._registry import JobRegistry, Jobs, check_collections, check_middleware
+from aioelect.scheduler._runner import RunOptions
 
 
 class Scheduler(JobRegistry, Service):
@@ -28,16 +30,19 @@ class Scheduler(JobRegistry, Service):
     if it is interrupted by a crash, a lost lock or a shutdown. A run is repeated at most three times after crashes,
     because the job itself may be causing them.
 
-    `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from any process,
-    even one that doesn't define the jobs. They raise `StoreError` if the store doesn't respond or rejects the request.
-    After such an error, or after a cancellation, the change may still take effect. Durations are given in seconds or as
-    a timedelta.
+    `list_jobs()`, `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from
+    any process, even one that doesn't define the jobs. They raise `StoreError` if the store doesn't respond or rejects
+    the request. After such an error, or after a cancellation, the change may still take effect. Durations are given in
+    seconds or as a timedelta.
 
     Args:
         store: a URL, a Redis client, or a store that supports records.
         name: the name of the scheduler. Instances that use the same name share their jobs.
         jobs: collections of jobs to include. You can also use `job()` and `add()` on the scheduler itself.
         state: any object, such as your connection pools. Jobs receive it as `run.state`.
+        middleware: functions that take the `Run` and return a plain (not async) context manager. These are entered
+            around each attempt, in the attempt's own task or thread, with the first one outermost. An exception that
+            they raise or suppress counts as if the job had done so.
         concurrency: the maximum number of concurrent runs on this instance. Further runs wait in order of their due
             time.
         ttl: the approximate time within which the jobs of a crashed instance resume on other instances. It doesn't
@@ -67,6 +72,7 @@ class Scheduler(JobRegistry, Service):
         *,
         jobs: Iterable[Jobs] = (),
         state: object = None,
+        middleware: Iterable[Middleware] = (),
         concurrency: int = 100,
         ttl: Duration = 15.0,
         shutdown_timeout: Duration | None = None,
@@ -90,6 +96,7 @@ class Scheduler(JobRegistry, Service):
         JobRegistry.__init__(self)
         Service.__init__(self, settings)
         self._state = state
+        self._middleware = check_middleware(middleware)
         self._concurrency = validation.integer("concurrency", concurrency, minimum=1, maximum=1_000_000)
         self._control = Control(settings, self._jobs)
         for collection in check_collections(jobs):
@@ -103,7 +110,7 @@ class Scheduler(JobRegistry, Service):
 
         A run in progress has `shutdown_timeout` to finish, and is then cancelled and awaited. A job may also remove
         itself, in which case its current run continues. The job stays in `status()` until you call `forget()`. The job
-        is removed even if this call is cancelled.
+        is removed even if this call is cancelled. The call waits up to 2 s for the store.
 
         Raises:
             ConfigurationError: this instance has no such job.
@@ -140,9 +147,20 @@ class Scheduler(JobRegistry, Service):
         async with self._stop_on_exit():
             yield self
 
-    async def status(self) -> dict[str, JobStatus]:
-        """Read the status of all jobs from the store, and return it by job name."""
-        return await self._control.status()
+    async def list_jobs(self) -> list[str]:
+        """Return the sorted names of all jobs in the store, including those that only other instances define."""
+        return await self._control.names()
+
+    async def status(self, names: Iterable[str] | None = None) -> dict[str, JobStatus]:
+        """Read the status of jobs from the store, and return it by job name.
+
+        Args:
+            names: the jobs to read, such as `["clean_up"]`. Default: all jobs in the store.
+
+        Raises:
+            ConfigurationError: one of the jobs doesn't exist.
+        """
+        return await self._control.status(names)
 
     async def history(self, name: str) -> list[FinishedRun]:
         """Return the last 20 finished runs of a job, newest first.
@@ -164,7 +182,8 @@ class Scheduler(JobRegistry, Service):
                 earlier run. Default: the current time.
 
         Raises:
-            ConfigurationError: there is no such job, `due` is invalid, or 100 requested runs are already waiting.
+            ConfigurationError: there is no such job, or `due` is invalid.
+            UsageError: 100 runs with a `due` time are already waiting.
         """
         await self._control.request_run(name, due)
 
@@ -214,7 +233,8 @@ class Scheduler(JobRegistry, Service):
         """Delete a job's stored state: its history, whether it is paused, and its overdue runs.
 
         The job disappears from `status()`. If an instance still defines the job, or defines it again later, it starts
-        as a new job. This method is idempotent.
+        as a new job. Call `remove()` first, so that the job leaves nothing behind in the store. This method is
+        idempotent.
         """
         await self._control.forget(name)
 
@@ -231,4 +251,5 @@ class Scheduler(JobRegistry, Service):
         return self._activity
 
     def _new_instance(self) -> Instance:
-        return Instance(self._settings, self._jobs.values(), concurrency=self._concurrency, state=self._state)
+        options = RunOptions(ConcurrencyLimit(self._concurrency), self._state, self._middleware)
+        return Instance(self._settings, self._jobs, options)

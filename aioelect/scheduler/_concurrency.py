@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from datetime import datetime
 
 
-class Slots:
+class ConcurrencyLimit:
     """A semaphore that admits its waiters in order of their due time."""
 
     def __init__(self, count: int) -> None:
@@ -17,20 +17,20 @@ class Slots:
         self._arrivals = itertools.count()
 
     @asynccontextmanager
-    async def take(self, due: datetime) -> AsyncIterator[None]:
+    async def admit(self, due: datetime) -> AsyncIterator[None]:
         """Wait until the concurrency limit allows another run, and count the `async with` block as that run."""
         admitted = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiting, (due, next(self._arrivals), admitted))
-        self._admit()
+        self._admit_waiters()
         try:
             await admitted
             yield
         finally:
             if not admitted.cancelled():
                 self._free += 1
-                self._admit()
+                self._admit_waiters()
 
-    def _admit(self) -> None:
+    def _admit_waiters(self) -> None:
         while self._free and self._waiting:
             *_, admitted = heapq.heappop(self._waiting)
             if not admitted.cancelled():

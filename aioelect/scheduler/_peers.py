@@ -1,4 +1,4 @@
-"""`Group`: one instance's view of the other instances of its scheduler."""
+"""`Peers`: one instance's view of the other instances of its scheduler."""
 
 import secrets
 from collections.abc import Callable, Collection, Iterable
@@ -8,7 +8,7 @@ from aioelect._group.membership import Membership
 from aioelect._group.roster import Roster
 from aioelect._util.tasks import Signal
 
-_VACANCIES_KEPT = 20
+_VACANCIES_KEPT = 200  # a member that falls further behind has to read the records of all of its jobs
 
 
 def group_name(scheduler: str) -> str:
@@ -16,7 +16,7 @@ def group_name(scheduler: str) -> str:
     return f"scheduler:{scheduler}"
 
 
-class Group:
+class Peers:
     """Tracks which instances of the scheduler are alive, and notifies them when this instance gives up a job.
 
     Args:
@@ -44,12 +44,14 @@ class Group:
         self._to_announce: set[str] = set()
         self._announcing: set[str] = set()
 
-    async def wait_until_member(self) -> None:
-        """Wait until this instance is in the group.
+    @property
+    def is_member(self) -> bool:
+        """Whether this instance is in the group. If not, the others would remove it from any job that it took on."""
+        return self.me in self.roster.members and self.membership.is_alive
 
-        Before that, the other members would consider it dead, and would remove it from any job that it took on.
-        """
-        await self._updated.wait_until(lambda: self.me in self.roster.members and self.membership.has_slot)
+    async def wait_until_member(self) -> None:
+        """Wait until this instance is in the group."""
+        await self._updated.wait_until(lambda: self.is_member)
 
     def announce_vacancy(self, job: str) -> None:
         """Notify the other members that this instance has given up a job, so that one of them can take its place."""
