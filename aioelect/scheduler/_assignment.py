@@ -20,7 +20,7 @@ _CANDIDATES = 2
 
 
 def assign(job: Job, record: Record, roster: Roster, me: str, now: datetime) -> Record:
-    """Return the record with the member `me` as a candidate, if it ranks high enough. Return `record` if it is unchanged.
+    """Return the record with the member `me` as a candidate if it ranks high enough, or `record` if nothing changes.
 
     The stored schedule stays in effect as long as another candidate uses it, so an aborted deploy changes nothing.
     """

@@ -4,15 +4,14 @@ from collections.abc import Callable
 
 from aioelect._arguments import StoreLike, make_settings
 from aioelect._core.records import Records
-from aioelect._core.settings import Settings
 
 
 class Index:
-    """A set of names that is stored in one record."""
+    """The names of a scheduler's jobs, or, if `scheduler` is None, of all schedulers that have used the store."""
 
-    def __init__(self, settings: Settings, record: str) -> None:
-        self._records = Records(settings, "Scheduler")
-        self._record = record
+    def __init__(self, records: Records, scheduler: str | None) -> None:
+        self._records = records
+        self._record = "schedulers" if scheduler is None else f"jobs:{scheduler}"
 
     async def read(self) -> set[str]:
         """Return the names."""
@@ -20,17 +19,7 @@ class Index:
 
     async def update(self, change: Callable[[set[str]], set[str]]) -> None:
         """Replace the names with `change(names)`."""
-        await self._records.update(self._record, lambda text: _encode(change(_decode(text))))
-
-
-def job_index(settings: Settings, scheduler: str) -> Index:
-    """Return the index of a scheduler's jobs."""
-    return Index(settings, f"jobs:{scheduler}")
-
-
-def scheduler_index(settings: Settings) -> Index:
-    """Return the index of all schedulers that have used the store."""
-    return Index(settings, "schedulers")
+        await self._records.update(self._record, lambda text: "\n".join(sorted(change(_decode(text)))) + "\n")
 
 
 async def list_schedulers(store: StoreLike, *, prefix: str | None = None) -> list[str]:
@@ -50,14 +39,10 @@ async def list_schedulers(store: StoreLike, *, prefix: str | None = None) -> lis
         >>> await list_schedulers(redis, prefix="unused")
         []
     """
-    settings = make_settings(store, "schedulers", "job", ttl=15, prefix=prefix)
-    names = sorted(await scheduler_index(settings).read())
-    return [name for name in names if await job_index(settings, name).read()]
+    records = Records(make_settings(store, "schedulers", "job", ttl=15, prefix=prefix), "Scheduler")
+    names = sorted(await Index(records, None).read())
+    return [name for name in names if await Index(records, name).read()]
 
 
 def _decode(text: str | None) -> set[str]:
     return set((text or "").split("\n")) - {""}
-
-
-def _encode(names: set[str]) -> str:
-    return "\n".join(sorted(names)) + "\n"

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
@@ -14,12 +15,14 @@ from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
 from aioelect.errors import StoreError
-from aioelect.scheduler._index import job_index, scheduler_index
-from aioelect.scheduler._job import Job
+from aioelect.scheduler._concurrency import ConcurrencyLimit
+from aioelect.scheduler._index import Index
+from aioelect.scheduler._job import Job, Middleware
 from aioelect.scheduler._peers import Peers
-from aioelect.scheduler._runner import RunOptions
+from aioelect.scheduler._runner import Shared
 from aioelect.scheduler._schedules import utc_now
-from aioelect.scheduler._worker import Shared, Worker
+from aioelect.scheduler._view import View
+from aioelect.scheduler._worker import Worker
 
 T = TypeVar("T")
 
@@ -39,31 +42,28 @@ class Instance:
         jobs: the scheduler's jobs. Call `put()` or `remove()` whenever this mapping changes.
     """
 
-    def __init__(self, settings: Settings, jobs: Mapping[str, Job], options: RunOptions) -> None:
-        def poller() -> Poller:
-            return Poller(Retry(settings, "record", persistent=True, reached=True))
-
+    def __init__(
+        self, settings: Settings, jobs: Mapping[str, Job], concurrency: int, state: object, middleware: list[Middleware]
+    ) -> None:
         self._settings = settings
+        self._records = Records(settings, "Scheduler")
         self._jobs = jobs
         self._started_at = utc_now()
         self._workers: dict[str, Worker] = {}
         self._queue = asyncio.PriorityQueue[tuple[float, int, Worker]]()
         self._arrivals = itertools.count()
-        self._readers = [poller() for _ in range(_READERS)]
-        self._indexer, self._sweeper = poller(), poller()
+        pollers = [Poller(Retry(settings, "record", persistent=True, reached=True)) for _ in range(2 + _READERS)]
+        self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
         self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
-        # If a job's record is missing, the store may have lost its data, so the index is checked too.
-        on_missing = partial(self._indexer.wake, _CHECK_INDEX_WITHIN)
-        self._shared = Shared(settings, Records(settings, "Scheduler"), self._peers, options, self._enqueue, on_missing)
+        self._shared = Shared(self._peers, ConcurrencyLimit(concurrency), state, middleware)
 
     def put(self, job: Job) -> None:
         """Add or replace a job."""
         if worker := self._workers.get(job.name):
             worker.replace_job(job)
         else:
-            self._workers[job.name] = Worker(job, self._shared, utc_now())
-            self._workers[job.name].refresh()
+            self._add_worker(job, utc_now())
             self._indexer.wake()
 
     async def remove(self, name: str) -> None:
@@ -82,8 +82,7 @@ class Instance:
 
     def drain(self) -> None:
         """Leave the group, and give the running jobs `shutdown_timeout` to finish."""
-        self._shared.stopped = True
-        self._peers.membership.stop()
+        self._peers.leave()
         for poller in self._indexer, self._sweeper, *self._readers:
             poller.stop()
         for runner in self._shared.runners:
@@ -97,7 +96,7 @@ class Instance:
 
     async def run(self) -> None:
         """Run the jobs until `drain()` or `abort()`. Raise `StoreRejected` if the first request fails permanently."""
-        if self._shared.stopped:
+        if self._peers.has_left:
             return
         membership, tasks = spawn(self._peers.membership.run()), self._shared.tasks
         tasks.spawn(self._indexer.run(self._update_index))
@@ -116,6 +115,13 @@ class Instance:
         async for worker in _in_batches(self._workers.values()):
             worker.close()
 
+    def _add_worker(self, job: Job, since: datetime) -> None:
+        # If a job's record is missing, the store may have lost its data, so the index is checked too.
+        on_missing = partial(self._indexer.wake, _CHECK_INDEX_WITHIN)
+        view = View(job, self._settings, self._records, self._peers.me, on_missing)
+        worker = self._workers[job.name] = Worker(view, self._shared, self._enqueue, since)
+        worker.refresh()
+
     def _enqueue(self, needed_at: float, worker: Worker) -> None:
         self._queue.put_nowait((needed_at, next(self._arrivals), worker))
 
@@ -130,10 +136,10 @@ class Instance:
         await self._peers.wait_until_member()
         read_all, self._read_all = self._read_all, False
         async for name in _in_batches(self._jobs):
-            if name in self._jobs and name not in self._workers:
-                self._workers[name] = Worker(self._jobs[name], self._shared, self._started_at)
             if worker := self._workers.get(name):
                 (worker.refresh if read_all else worker.follow_roster)()
+            elif job := self._jobs.get(name):
+                self._add_worker(job, self._started_at)
         return math.inf
 
     def _on_vacancies(self, jobs: Collection[str] | None) -> None:
@@ -146,8 +152,8 @@ class Instance:
     async def _update_index(self) -> float:
         await self._peers.wait_until_member()
         scheduler = self._settings.name
-        await job_index(self._settings, scheduler).update(lambda names: names.union(self._jobs))
-        await scheduler_index(self._settings).update(lambda names: names | {scheduler})
+        await Index(self._records, scheduler).update(lambda names: names.union(self._jobs))
+        await Index(self._records, None).update(lambda names: names | {scheduler})
         return _CHECK_INDEX_EVERY
 
 

@@ -36,6 +36,7 @@ class Peers:
         self.membership = Membership(settings, group_name(settings.name), amend=self._amend, on_roster=self._follow)
         self.me = self.membership.key
         self.roster = Roster()
+        self.has_left = False
         self._updated = Signal()
         self._on_members = on_members
         self._on_vacancies = on_vacancies
@@ -47,7 +48,12 @@ class Peers:
     @property
     def is_member(self) -> bool:
         """Whether this instance is in the group. If not, the others would remove it from any job that it took on."""
-        return self.me in self.roster.members and self.membership.is_alive
+        return self.me in self.roster.members and self.membership.is_alive and not self.has_left
+
+    def leave(self) -> None:
+        """Leave the group for good."""
+        self.has_left = True
+        self.membership.stop()
 
     async def wait_until_member(self) -> None:
         """Wait until this instance is in the group."""

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from datetime import datetime
+from functools import partial
 from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
@@ -12,16 +12,13 @@ from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.events import Listener
-from aioelect.scheduler._concurrency import ConcurrencyLimit
-from aioelect.scheduler._control import Control, JobStatus, unknown_job
-from aioelect.scheduler._history import FinishedRun
+from aioelect.scheduler._control import JobControl, unknown_job
 from aioelect.scheduler._instance import Instance
 from aioelect.scheduler._job import Job, Middleware
-from aioelect.scheduler._registry import JobRegistry, Jobs, check_collections, check_middleware
-from aioelect.scheduler._runner import RunOptions
+from aioelect.scheduler._registry import Jobs, check_collections, check_middleware
 
 
-class Scheduler(JobRegistry, Service):
+class Scheduler(JobControl, Service):
     """Runs jobs on a schedule. Each run is executed by one instance of your service.
 
     Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998), so
@@ -93,12 +90,10 @@ class Scheduler(JobRegistry, Service):
             listeners=listeners,
             expire_on_overrun=False,  # a job must never overlap itself, even if its thread can't be stopped
         )
-        JobRegistry.__init__(self)
+        JobControl.__init__(self, settings)
         Service.__init__(self, settings)
-        self._state = state
-        self._middleware = check_middleware(middleware)
-        self._concurrency = validation.integer("concurrency", concurrency, minimum=1, maximum=1_000_000)
-        self._control = Control(settings, self._jobs)
+        concurrency = validation.integer("concurrency", concurrency, minimum=1, maximum=1_000_000)
+        self._new_instance = partial(Instance, settings, self._jobs, concurrency, state, check_middleware(middleware))
         for collection in check_collections(jobs):
             collection.add_to(self)
 
@@ -147,97 +142,6 @@ class Scheduler(JobRegistry, Service):
         async with self._stop_on_exit():
             yield self
 
-    async def list_jobs(self) -> list[str]:
-        """Return the sorted names of all jobs in the store, including those that only other instances define."""
-        return await self._control.names()
-
-    async def status(self, names: Iterable[str] | None = None) -> dict[str, JobStatus]:
-        """Read the status of jobs from the store, and return it by job name.
-
-        Args:
-            names: the jobs to read, such as `["clean_up"]`. Default: all jobs in the store.
-
-        Raises:
-            ConfigurationError: one of the jobs doesn't exist.
-        """
-        return await self._control.status(names)
-
-    async def history(self, name: str) -> list[FinishedRun]:
-        """Return the last 20 finished runs of a job, newest first.
-
-        Raises:
-            ConfigurationError: there is no such job.
-        """
-        return await self._control.history(name)
-
-    async def request_run(self, name: str, *, due: datetime | None = None) -> None:
-        """Request an extra run of a job, and return without waiting for it.
-
-        The run starts immediately, unless it has to wait for the current run or for `resume()`. Identical requests that
-        are made before the run starts result in a single run. The schedule is not affected.
-
-        Args:
-            name: the job's name.
-            due: the value that the job receives as `run.due`. Pass a timezone-aware datetime in the past to repeat an
-                earlier run. Default: the current time.
-
-        Raises:
-            ConfigurationError: there is no such job, or `due` is invalid.
-            UsageError: 100 runs with a `due` time are already waiting.
-        """
-        await self._control.request_run(name, due)
-
-    async def pause(self, name: str) -> None:
-        """Pause a job on all instances until `resume()` is called. A run in progress is not affected.
-
-        No new run or retry starts while the job is paused. The pause is saved in the store, so it survives restarts and
-        deploys. This method is idempotent.
-
-        Raises:
-            ConfigurationError: there is no such job.
-        """
-        await self._control.set_paused(name, paused=True)
-
-    async def resume(self, name: str) -> None:
-        """Resume a paused job. This method is idempotent.
-
-        Runs that became due during the pause are handled according to the job's `missed` policy.
-
-        Raises:
-            ConfigurationError: there is no such job.
-        """
-        await self._control.set_paused(name, paused=False)
-
-    async def cancel(self, name: str, *, timeout: Duration = 30.0) -> FinishedRun | None:
-        """Cancel a job's current run on whichever instance is executing it, and wait for its cleanup.
-
-        The run is not retried. A run that is waiting for a retry is cancelled too. Later runs are never affected, so
-        call `pause()` first if you want to prevent them.
-
-        Args:
-            name: the job's name.
-            timeout: how long to wait for the run to end.
-
-        Returns:
-            The finished run, or None if no run was in progress. Its outcome is "cancelled", even if the job's function
-            returned normally, unless the run was recorded as finished before the request arrived.
-
-        Raises:
-            ConfigurationError: there is no such job.
-            StillRunning: the run has not ended within `timeout`. The cancellation stays in effect.
-            StoreUnavailable: the store didn't respond, so it is unknown whether the run has ended.
-        """
-        return await self._control.cancel(name, validation.seconds("timeout", timeout))
-
-    async def forget(self, name: str) -> None:
-        """Delete a job's stored state: its history, whether it is paused, and its overdue runs.
-
-        The job disappears from `status()`. If an instance still defines the job, or defines it again later, it starts
-        as a new job. Call `remove()` first, so that the job leaves nothing behind in the store. This method is
-        idempotent.
-        """
-        await self._control.forget(name)
-
     def _put(self, job: Job) -> None:
         validation.name("name", job_lock_name(self._settings.name, job.name))  # the combined name may be too long
         if instance := self._running_instance():
@@ -249,7 +153,3 @@ class Scheduler(JobRegistry, Service):
             return None
         self._check_loop("a running scheduler's jobs can be changed only")
         return self._activity
-
-    def _new_instance(self) -> Instance:
-        options = RunOptions(ConcurrencyLimit(self._concurrency), self._state, self._middleware)
-        return Instance(self._settings, self._jobs, options)

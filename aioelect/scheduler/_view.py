@@ -2,6 +2,8 @@
 
 import logging
 import math
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -9,6 +11,7 @@ from aioelect._core.event_log import log_throttled
 from aioelect._core.names import job_lock_name
 from aioelect._core.records import Records
 from aioelect._core.settings import Settings
+from aioelect._core.store import Hint
 from aioelect.events import JobScheduled, JobUnscheduled
 from aioelect.scheduler import _assignment, _rules
 from aioelect.scheduler._job import Job
@@ -31,12 +34,17 @@ class Version(NamedTuple):
 class View:
     """Reads and writes the record of one job, and reports its changes as events.
 
+    Args:
+        on_missing: called when the record has to be created or restored.
+
     Attributes:
         settings: the settings of the job's lock.
         latest: the last version that was seen in the store, or None if the job has never been seen there.
     """
 
-    def __init__(self, job: Job, scheduler: Settings, records: Records, me: str) -> None:
+    def __init__(
+        self, job: Job, scheduler: Settings, records: Records, me: str, on_missing: Callable[[], None]
+    ) -> None:
         self.job = job
         self.scheduler = scheduler.name
         self.name = record_name(scheduler.name, job.name)
@@ -46,6 +54,8 @@ class View:
         self.was_candidate = False
         self._records = records
         self._me = me
+        self._on_missing = on_missing
+        self._watch: ExitStack | None = None
         self._reported: JobScheduled | None = None
 
     @property
@@ -68,16 +78,28 @@ class View:
         record = decode(self.name, text)
         # Only candidates watch the record, so the copies of other instances may be out of date.
         if copy and record.revision < copy.record.revision and self.is_candidate and not self.removed:
+            self._on_missing()
             return Version(copy.record, text, restored=True)
+        if record.schedule is None:
+            self._on_missing()
         return self._remember(Version(record, text))
 
-    async def write(self, record: Record, *, expected: str | None) -> bool:
+    async def write(self, record: Record, expected: str | None) -> bool:
         """Write the record if its stored text is `expected`, and return whether it was written."""
         record = replace(record, revision=record.revision + 1)
         text = encode(record)
         if written := await self._records.write(self.name, text, expected=expected):
             self._remember(Version(record, text))
         return written
+
+    def watch(self, hint: Hint | None) -> None:
+        """Call `hint` whenever the record may have changed, or stop doing so if it is None."""
+        if hint and self._watch is None:
+            self._watch = ExitStack()
+            self._watch.enter_context(self._records.watch(self.name, hint))
+        elif self._watch and not hint:
+            self._watch.close()
+            self._watch = None
 
     def report_scheduled(self, record: Record) -> None:
         """Emit `JobScheduled`, unless nothing has changed since the last one."""
