@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable
+from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable, UsageError
 from aioelect.scheduler import list_schedulers
 from aioelect.testing import Faults
 from support.shop import DAY, START, Shop, fail, from_midnight, set_clock
@@ -27,6 +27,59 @@ async def test_status_shows_the_running_and_the_last_run() -> None:
     assert status.last_run and status.last_run.due == START + timedelta(seconds=100)
     await outsider.forget("work")
     assert await outsider.status() == {}
+
+
+@from_midnight
+async def test_status_reads_only_the_chosen_jobs() -> None:
+    shop = Shop()
+    scheduler, outsider = shop.instance(), Scheduler(shop.store, "shop")
+    scheduler.add(fail, 100)
+    async with scheduler.running():
+        await asyncio.sleep(1)
+    assert await outsider.list_jobs() == ["fail", "work"]
+    assert list(await outsider.status(["work"])) == ["work"]
+
+
+@pytest.mark.parametrize(("names", "message"), [(["wrok"], "did you mean 'work'"), ("work", "a list of job names")])
+@from_midnight
+async def test_status_rejects_invalid_names(names: list[str] | str, message: str) -> None:
+    shop = Shop()
+    await shop.run_for(1)
+    with pytest.raises(ConfigurationError, match=message):
+        await Scheduler(shop.store, "shop").status(names)
+
+
+@from_midnight
+async def test_status_reports_a_run_that_keeps_waiting_for_the_concurrency_limit() -> None:
+    scheduler = Scheduler(Shop().store, "shop", concurrency=1)
+    scheduler.add(forever, 99)
+    scheduler.add(fail, 100)
+    async with scheduler.running():
+        await asyncio.sleep(150)
+        assert (await scheduler.status())["fail"].problem is None
+        await asyncio.sleep(20)
+        assert "concurrency limit" in str((await scheduler.status())["fail"].problem)
+
+
+@from_midnight
+async def test_the_number_of_waiting_repeats_is_limited() -> None:
+    scheduler = Shop().instance()
+    for days in range(1, 101):
+        await scheduler.request_run("work", due=START - timedelta(days))
+    with pytest.raises(UsageError, match="already has 100 requested runs"):
+        await scheduler.request_run("work", due=START)
+
+
+@from_midnight
+async def test_forget_resets_a_job_that_instances_still_have() -> None:
+    shop = Shop()
+    async with shop.instance().running() as scheduler, shop.instance().running():
+        await asyncio.sleep(150)
+        await scheduler.pause("work")
+        await Scheduler(shop.store, "shop").forget("work")
+        await asyncio.sleep(5)
+        status = (await scheduler.status())["work"]
+    assert (status.paused, status.history, status.assigned_to) == (False, (), "pod")
 
 
 @from_midnight

@@ -40,6 +40,51 @@ async def test_a_pause_is_restored_whichever_instance_reconnects_first() -> None
             assert (await operator.status())["work"].paused
 
 
+@pytest.mark.parametrize("first", range(3))
+@from_midnight
+async def test_a_pause_is_restored_after_a_restart_from_an_older_snapshot(first: int) -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with three_instances(shop) as instances:
+        operator, go_back = Scheduler(store, "shop"), store.snapshot()
+        await operator.pause("work")
+        await asyncio.sleep(1)
+        for _, network in instances:
+            network.partition()
+        go_back()
+        assert not (await operator.status())["work"].paused
+        instances[first][1].heal()
+        await asyncio.sleep(120)
+        for _, network in instances:
+            network.heal()
+        await asyncio.sleep(40)
+        assert (await operator.status())["work"].paused
+
+
+@from_midnight
+async def test_running_instances_restore_lost_records() -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with shop.instance().running() as scheduler:
+        await asyncio.sleep(199.5)
+        store.flush()
+        await asyncio.sleep(50)
+    assert shop.dues == [100, 200]
+    assert len((await scheduler.status())["work"].history) == 2
+
+
+@from_midnight
+async def test_a_copy_replaces_the_younger_record_that_a_new_instance_has_created() -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with shop.instance(faults := Faults(store), missed="catch_up").running():
+        await asyncio.sleep(550)
+        faults.partition()
+        store.flush()
+        await asyncio.sleep(200)
+        await shop.run_for(10, missed="catch_up")
+        faults.heal()
+        await asyncio.sleep(30)
+    assert shop.dues == list(range(100, 701, 100))
+
+
 @pytest.mark.parametrize("keeper", range(3))
 @from_midnight
 async def test_the_last_instance_with_a_job_runs_it_even_if_the_notification_was_lost(keeper: int) -> None:

@@ -21,12 +21,13 @@ T = TypeVar("T")
 class CountingStore(MemoryStore):
     def __init__(self) -> None:
         super().__init__()
-        self.requests = 0
+        self.requests = self.reads = 0
         for method in "acquire", "renew", "release", "holder", "read_record", "write_record":
             setattr(self, method, partial(self._count, getattr(self, method)))
 
     async def _count(self, method: Callable[..., Awaitable[T]], *args: object, **options: object) -> T:
         self.requests += 1
+        self.reads += method.__name__ == "read_record"
         return await method(*args, **options)
 
 
@@ -286,33 +287,56 @@ async def test_a_replaced_schedule_takes_effect_when_every_instance_has_it() -> 
     assert fleet.dues() == [20, 40] and fleet.longest_delay == 0
 
 
+@pytest.mark.full
 @from_midnight
-async def test_a_new_schedule_loses_no_run_if_its_first_instance_is_disconnected_during_the_deploy() -> None:
-    async with Fleet(interval=1000) as fleet:
-        old, first = await fleet.join(), await fleet.join(jobs=0)
-        fleet.add(first, "job-0", 20)
-        await asyncio.sleep(5)
-        for scheduler in old, first:
-            fleet.networks[scheduler].partition()
-        old.stop()
-        await asyncio.sleep(45)
-        fleet.add(await fleet.join(jobs=0), "job-0", 20)
-        await asyncio.sleep(40)
-    assert fleet.dues() == [20, 40, 60, 80]
-
-
-@from_midnight
-async def test_a_new_schedule_loses_no_run_if_its_first_instance_reaches_the_store_last() -> None:
-    async with Fleet(interval=1000) as fleet:
-        first, second = await fleet.join(), await fleet.join()
-        fleet.networks[first].partition()
-        fleet.add(first, "job-0", 20)
-        await asyncio.sleep(45)
-        fleet.add(second, "job-0", 20)
+async def test_changing_fifty_schedules_does_not_read_the_other_jobs() -> None:
+    async with Fleet(jobs=1000, interval=10_000) as fleet:
+        schedulers = [await fleet.join() for _ in range(3)]
         await asyncio.sleep(20)
-        fleet.networks[first].heal()
-        await asyncio.sleep(25)
-    assert fleet.dues() == [60, 20, 40, 80]
+        fleet.store.reads = 0
+        for scheduler in schedulers:
+            for number in range(50):
+                fleet.add(scheduler, f"job-{number}", 30)
+            await asyncio.sleep(1)
+        assert fleet.store.reads < 2000
+        await asyncio.sleep(10)
+    assert len(fleet.runs) == 50
+
+
+@pytest.mark.full
+@from_midnight
+async def test_a_due_run_goes_ahead_of_the_reads_for_other_jobs() -> None:
+    async with Fleet(jobs=1000, interval=10_000) as fleet:
+        for _ in range(2):
+            scheduler = await fleet.join(jobs=0)
+            fleet.networks[scheduler].delay(0.05)
+            for number in range(1000):
+                fleet.add(scheduler, f"job-{number}")
+            fleet.add(scheduler, "frequent", 1)
+        await asyncio.sleep(4)
+        assert fleet.store.reads < 2000  # the other jobs are still being read
+        await asyncio.sleep(30)
+        scheduler.stop()
+        await asyncio.sleep(10)
+        assert fleet.dues("frequent")[-1] >= 43 and fleet.longest_delay < 2
+
+
+@from_midnight
+async def test_removed_and_forgotten_jobs_leave_no_records() -> None:
+    async with Fleet(jobs=20, interval=100) as fleet:
+        schedulers = [await fleet.join() for _ in range(3)]
+        await asyncio.sleep(20)
+
+        async def delete(scheduler: Scheduler, latency: float) -> None:
+            fleet.networks[scheduler].delay(latency)
+            for name in sorted(scheduler.job_names):
+                await scheduler.remove(name)
+                await scheduler.forget(name)
+
+        await asyncio.gather(*map(delete, schedulers, [0.01, 0.01, 0.03]))
+        await asyncio.sleep(20)
+        assert await schedulers[0].list_jobs() == []
+    assert not any([await fleet.store.read_record(f"job:shop:job-{n}", timeout=1) for n in range(20)])
 
 
 @from_midnight

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NoReturn, ParamSpec
 
 from aioelect import Run, Scheduler
@@ -40,6 +40,10 @@ class FlushableStore(MemoryStore):
     def flush(self) -> None:
         self._records.clear()
 
+    def snapshot(self) -> Callable[[], None]:
+        """Return a function that resets the records to their current state."""
+        return partial(self._records.update, self._records.copy())
+
 
 @dataclass
 class Shop:
@@ -55,13 +59,12 @@ class Shop:
         scheduler = Scheduler(
             store or Faults(self.store), "shop", identity="pod", ttl=self.ttl, listeners=[self.events.append]
         )
-
-        @scheduler.job(schedule, **options)
-        async def work(run: Run) -> None:
-            self.runs.append(run)
-            await self.body(run)
-
+        scheduler.add(self.work, schedule, **options)
         return scheduler
+
+    async def work(self, run: Run) -> None:
+        self.runs.append(run)
+        await self.body(run)
 
     async def run_for(self, seconds: float, **options: Any) -> None:
         async with self.instance(**options).running(), self.instance(**options).running():
