@@ -3,7 +3,8 @@
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,10 +25,11 @@ class Result(NamedTuple):
 
 
 async def call_job(
-    job: Job, run: Run, term: LockTerm, middleware: Sequence[Middleware], is_shutting_down: Callable[[], bool]
+    job: Job, run: Run[Any], term: LockTerm, middleware: Sequence[Middleware], is_shutting_down: Callable[[], bool]
 ) -> Result:
     """Run the job's function, and wait until it has ended."""
-    call = _Call(job, run, middleware)
+    function = partial(job.function, run) if job.takes_run else job.function
+    call = _Call(function, [partial(each, run) for each in middleware])
     began = clock.now()
     finished = term.start_task(partial(call.run, term))
     timed_out = all_cancelled = False
@@ -41,7 +43,9 @@ async def call_job(
         term.abort()
     await join(finished)
 
-    duration, error = clock.now() - began, call.take_error()
+    duration = clock.now() - began
+    # The traceback refers to `call`, and that cycle would keep the job's local variables alive.
+    error, call.error = call.error, None
     if timed_out:
         return Result("timed out", duration, TimeoutError(f"the job took longer than {job.timeout:g} s"))
     if term.error:  # raised by a task that the job started with `start_soon()`
@@ -53,54 +57,46 @@ async def call_job(
     return Result("failed", duration, error or AioelectError("the job was cancelled before it had finished"))
 
 
+@dataclass
 class _Call:
     """Records whether a function returned or raised.
 
     The state of its task can't be used for that, because the task may be cancelled while its thread runs to completion.
     """
 
-    def __init__(self, job: Job, run: Run[Any], middleware: Sequence[Middleware]) -> None:
-        self.returned = False
-        self._error: BaseException | None = None
-        self._function: Callable[[], object] = partial(job.function, run) if job.takes_run else job.function
-        self._run = run
-        self._middleware = middleware
-
-    def take_error(self) -> BaseException | None:
-        """Return the function's exception, and drop our reference to it.
-
-        Its traceback refers to this object. That cycle would keep the job's local variables alive until the next full
-        garbage collection.
-        """
-        error, self._error = self._error, None
-        return error
+    function: Callable[[], object]
+    middleware: Sequence[Callable[[], AbstractContextManager[object]]]
+    returned: bool = False
+    error: BaseException | None = None
 
     async def run(self, term: LockTerm) -> None:
         try:
-            if inspect.iscoroutinefunction(self._function):
+            if inspect.iscoroutinefunction(self.function):
                 with self._enter_middleware():
-                    await self._function()
+                    await self.function()
             elif awaitable := await term.to_thread(self._run_sync):  # a lambda may return a coroutine, too
                 with self._enter_middleware():
                     await awaitable
-            self.returned = self._error is None
+            self.returned = self.error is None
+        except asyncio.CancelledError:
+            pass  # the task ends here anyway, and would keep the job's local variables alive through the traceback
         except (Exception, SystemExit) as error:  # noqa: BLE001 - recorded and logged by the caller
-            self._error = error
+            self.error = error
 
     def _run_sync(self) -> Awaitable[object] | None:
         try:
             with self._enter_middleware():
-                result = self._function()
+                result = self.function()
                 if inspect.isawaitable(result):
                     return result
             self.returned = True
         except (Exception, SystemExit) as error:  # noqa: BLE001 - the thread's future would form a cycle with it
-            self._error = error
+            self.error = error
         return None
 
     @contextmanager
     def _enter_middleware(self) -> Iterator[None]:
         with ExitStack() as stack:
-            for middleware in self._middleware:
-                stack.enter_context(middleware(self._run))
+            for middleware in self.middleware:
+                stack.enter_context(middleware())
             yield

@@ -1,7 +1,6 @@
 """`Instance`: a scheduler in this process from its start to its stop, with a `Worker` for each job."""
 
 import asyncio
-import itertools
 import math
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from datetime import datetime
@@ -15,19 +14,18 @@ from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
 from aioelect.errors import StoreError
-from aioelect.scheduler._concurrency import ConcurrencyLimit
 from aioelect.scheduler._index import Index
 from aioelect.scheduler._job import Job, Middleware
 from aioelect.scheduler._peers import Peers
 from aioelect.scheduler._runner import Shared
 from aioelect.scheduler._schedules import utc_now
 from aioelect.scheduler._view import View
-from aioelect.scheduler._worker import Worker
+from aioelect.scheduler._worker import Queue, Worker
 
 T = TypeVar("T")
 
 _READERS = 32  # few enough that thousands of jobs don't queue in front of the application's locks
-_BATCH = 100  # how many jobs are handled before other tasks may run
+_BATCH = 200  # how many jobs are handled before other tasks may run
 _CHECK_INDEX_EVERY = 86400.0
 _CHECK_INDEX_WITHIN = 1.0  # after a record was found missing; many records may follow
 
@@ -50,13 +48,12 @@ class Instance:
         self._jobs = jobs
         self._started_at = utc_now()
         self._workers: dict[str, Worker] = {}
-        self._queue = asyncio.PriorityQueue[tuple[float, int, Worker]]()
-        self._arrivals = itertools.count()
+        self._queue = Queue()
         pollers = [Poller(Retry(settings, "record", persistent=True, reached=True)) for _ in range(2 + _READERS)]
         self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
         self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
-        self._shared = Shared(self._peers, ConcurrencyLimit(concurrency), state, middleware)
+        self._shared = Shared(self._peers, asyncio.Semaphore(concurrency), state, middleware)
 
     def put(self, job: Job) -> None:
         """Add or replace a job."""
@@ -119,11 +116,8 @@ class Instance:
         # If a job's record is missing, the store may have lost its data, so the index is checked too.
         on_missing = partial(self._indexer.wake, _CHECK_INDEX_WITHIN)
         view = View(job, self._settings, self._records, self._peers.me, on_missing)
-        worker = self._workers[job.name] = Worker(view, self._shared, self._enqueue, since)
+        worker = self._workers[job.name] = Worker(view, self._shared, self._queue, since)
         worker.refresh()
-
-    def _enqueue(self, needed_at: float, worker: Worker) -> None:
-        self._queue.put_nowait((needed_at, next(self._arrivals), worker))
 
     async def _serve_next(self) -> float:
         *_, worker = await self._queue.get()

@@ -1,9 +1,8 @@
 """The stored state of a job: one JSON record, which is changed only by compare-and-set. All times are in UTC."""
 
 import json
-from dataclasses import MISSING, Field, dataclass, field, fields
+from dataclasses import MISSING, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
-from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin
 
@@ -99,16 +98,11 @@ def damaged(name: str, error: Exception) -> StoreRejected:
     return StoreRejected(message, name=name, reason=DAMAGED)
 
 
-@cache
-def _fields(cls: type[_Part]) -> list[Field[object]]:
-    return [each for each in fields(cls) if each.name != "unknown"]
-
-
 def _dump(part: datetime | _Part) -> object:
     if isinstance(part, datetime):
         return part.isoformat()
-    known = {each.name: value for each in _fields(type(part)) if (value := getattr(part, each.name)) != each.default}
-    return part.unknown | known
+    known = {each.name: value for each in fields(part) if (value := getattr(part, each.name)) != each.default}
+    return known.pop("unknown") | known
 
 
 def _load(cls: type[T], data: object) -> T:
@@ -117,8 +111,8 @@ def _load(cls: type[T], data: object) -> T:
         raise TypeError(f"{cls.__name__} is not a JSON object")
     values: dict[str, Any] = {
         each.name: _load_value(each.name, each.type, data.pop(each.name, None))
-        for each in _fields(cls)
-        if each.name in data or each.default is MISSING
+        for each in fields(cls)
+        if each.name != "unknown" and (each.name in data or each.default is MISSING)
     }
     return cls(**values, unknown=data)
 

@@ -40,8 +40,7 @@ class Scheduler(JobControl, Service):
         middleware: functions that take the `Run` and return a plain (not async) context manager. These are entered
             around each attempt, in the attempt's own task or thread, with the first one outermost. An exception that
             they raise or suppress counts as if the job had done so.
-        concurrency: the maximum number of concurrent runs on this instance. Further runs wait in order of their due
-            time.
+        concurrency: the maximum number of concurrent runs on this instance. Further runs wait for their turn.
         ttl: the approximate time within which the jobs of a crashed instance resume on other instances. It doesn't
             limit how long a run may take.
         shutdown_timeout: the grace period for running jobs when the scheduler stops. Default: 8 s, or the ttl if that

@@ -211,7 +211,7 @@ async def test_a_failed_attempt_is_retried_on_another_instance() -> None:
 
 
 @from_midnight
-async def test_runs_beyond_the_concurrency_limit_wait_in_order_of_their_due_time() -> None:
+async def test_runs_beyond_the_concurrency_limit_wait_for_their_turn() -> None:
     async with Fleet(jobs=0, duration=10) as fleet:
         scheduler = await fleet.join(concurrency=2)
         for offset in 104, 101, 103, 100, 102:

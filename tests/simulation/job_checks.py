@@ -102,7 +102,7 @@ class Definition(NamedTuple):
 
 
 class Schedules:
-    """One schedule per job is active at a time, and the surviving schedule loses no catch-up run.
+    """One schedule per job is active at a time, and a schedule loses no catch-up run while it is active.
 
     Attributes:
         release: the number of the application release that instances should run. The operator changes it.
@@ -114,10 +114,12 @@ class Schedules:
         self._health = health
         self._definitions: defaultdict[str, dict[Process, Definition]] = defaultdict(dict)
         self._last_used: dict[str, Definition] = {}
-        self._displaced: dict[Definition, float] = {}  # the time from which each displaced definition counts again
+        self._active_since: dict[str, float] = {}  # when a run first showed that the current schedule is active
 
     def define(self, process: Process, name: str, interval: float) -> Definition:
         self._world.log(process.name, f"adds {name} with an interval of {interval:g} s", name)
+        if name in self._last_used and self._last_used[name].interval != interval:
+            self._active_since.pop(name, None)
         definition = self._definitions[name][process] = Definition(process, interval, self._world.now)
         return definition
 
@@ -137,25 +139,19 @@ class Schedules:
 
     def note_start(self, name: str, definition: Definition) -> None:
         previous, self._last_used[name] = self._last_used.get(name, definition), definition
+        if {each.interval for each in self._live(name)} == {definition.interval}:
+            self._active_since.setdefault(name, self._world.now)
         if previous.interval == definition.interval:
             return
         healthy = [each for each in self._live(name) if self._health.is_healthy(each.process.host)]
         if previous in healthy and definition in healthy and not self._health.data_lost:
             both = f"{previous.process.name} and {definition.process.name}"
             self._world.fail(f"{both} run {name} on different schedules", name)
-        # An unhealthy instance may drop out of the group, and then another schedule replaces its schedule. If its
-        # schedule returns later, it does not catch up on the time in between.
-        for each in self._live(name):
-            if each.interval == previous.interval and each not in healthy:
-                self._displaced[each] = math.inf
-            elif each.interval == definition.interval and each in self._displaced:
-                self._displaced[each] = self._world.now
 
     def required_runs(self, name: str, until: float) -> list[float]:
-        """Return the due times of the surviving schedule, from when the first running instance added it."""
+        """Return the due times of the surviving schedule, from its first run after the other schedule has gone."""
         (interval,) = {each.interval for each in self._live(name)}
-        since = min(self._displaced.get(each, each.since) for each in self._live(name))
-        first = math.ceil((EPOCH + min(since, until) + _MAX_CLOCK_ERROR) / interval)
+        first = math.ceil((EPOCH + self._active_since.get(name, until) + _MAX_CLOCK_ERROR) / interval)
         return [number * interval for number in range(first, math.floor((EPOCH + until) / interval) + 1)]
 
     def _live(self, name: str) -> list[Definition]:
