@@ -59,7 +59,7 @@ class Record(_Part):
     last_success: datetime | None = None
     # The IDs of the instance that runs the job and of its backup, highest rank first.
     candidates: tuple[str, ...] = ()
-    failed_on: str | None = None  # the member that made the latest failed attempt
+    failed_on: str | None = None  # the member on which the latest attempt failed or crashed
 
     @property
     def running(self) -> Attempt | None:

@@ -22,8 +22,7 @@ from aioelect.scheduler._schedules import utc_now
 class Version(NamedTuple):
     """A record, and the text that a compare-and-set must expect in order to replace it.
 
-    Attributes:
-        restored: whether the store has lost the record, so that `record` is our copy and has to be written back.
+    If `restored` is true, the store has lost data, and `record` is our copy, which has to be written back.
     """
 
     record: Record

@@ -5,12 +5,15 @@ from datetime import datetime, timedelta
 from functools import partial
 
 import pytest
+from redis.asyncio import Redis
 
 from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable, UsageError
 from aioelect.scheduler import list_schedulers
 from aioelect.testing import Faults
+from support.servers import Server
 from support.shop import DAY, START, Shop, fail, from_midnight, set_clock
 from support.virtual import forever, ignore_cancellation
+from support.wait import eventually
 
 
 @from_midnight
@@ -284,3 +287,11 @@ async def test_cancel_does_not_blame_the_instance_for_an_outage_of_the_store() -
         with pytest.raises(StoreUnavailable, match="unknown whether the run has ended"):
             await Scheduler(faults, "shop").cancel("work")
     assert shop.outcomes == ["cancelled"]
+
+
+async def test_forget_deletes_the_key_of_a_job_in_redis(server: Server, redis: Redis) -> None:
+    async with Scheduler(redis, "shop").running() as scheduler:
+        scheduler.add(fail, DAY)
+        await eventually(lambda: server.call("KEYS", "*job:shop:fail*"), 30)
+    await scheduler.forget("fail")
+    assert not server.call("KEYS", "*job:shop:fail*")
