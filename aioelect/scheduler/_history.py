@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from aioelect.events import Outcome
+from aioelect.scheduler._record import damaged
 
 _LENGTH = 20
 
@@ -41,9 +42,12 @@ def prepend(history: str, run: FinishedRun) -> str:
     return "\n".join([json.dumps(row, separators=(",", ":")), *history.splitlines()[: _LENGTH - 1]])
 
 
-def parse(history: str) -> list[FinishedRun]:
-    """Return the runs. Raise ValueError or TypeError if the text is damaged."""
-    return [
-        FinishedRun(datetime.fromisoformat(due), datetime.fromisoformat(started), *rest[:5])
-        for due, started, *rest in map(json.loads, history.splitlines())
-    ]
+def parse(name: str, history: str) -> list[FinishedRun]:
+    """Return the runs in the history of the record `name`. Raise StoreRejected if it is damaged."""
+    try:
+        return [
+            FinishedRun(datetime.fromisoformat(due), datetime.fromisoformat(started), *rest[:5])
+            for due, started, *rest in map(json.loads, history.splitlines())
+        ]
+    except (ValueError, TypeError) as error:
+        raise damaged(name, error) from None

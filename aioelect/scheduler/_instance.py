@@ -83,12 +83,12 @@ class Instance:
         for poller in self._indexer, self._sweeper, *self._readers:
             poller.stop()
         for runner in self._shared.runners:
-            runner.drain()
+            runner.stop(LockTerm.drain)
 
     def abort(self) -> None:
         """Cancel the running jobs, and leave the group."""
         for runner in self._shared.runners:
-            runner.abort()
+            runner.stop(LockTerm.abort)
         self.drain()
 
     async def run(self) -> None:
