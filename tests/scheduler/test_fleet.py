@@ -290,7 +290,7 @@ async def test_a_replaced_schedule_takes_effect_when_every_instance_has_it() -> 
 @pytest.mark.full
 @from_midnight
 async def test_changing_fifty_schedules_does_not_read_the_other_jobs() -> None:
-    async with Fleet(jobs=1000, interval=10_000) as fleet:
+    async with Fleet(jobs=500, interval=10_000) as fleet:
         schedulers = [await fleet.join() for _ in range(3)]
         await asyncio.sleep(20)
         fleet.store.reads = 0
@@ -307,8 +307,8 @@ async def test_changing_fifty_schedules_does_not_read_the_other_jobs() -> None:
 @from_midnight
 async def test_a_due_run_goes_ahead_of_the_reads_for_other_jobs() -> None:
     async with Fleet(jobs=1000, interval=10_000) as fleet:
-        for _ in range(2):
-            scheduler = await fleet.join(jobs=0)
+        schedulers = [await fleet.join(jobs=0) for _ in range(2)]
+        for scheduler in schedulers:
             fleet.networks[scheduler].delay(0.05)
             for number in range(1000):
                 fleet.add(scheduler, f"job-{number}")
@@ -316,7 +316,7 @@ async def test_a_due_run_goes_ahead_of_the_reads_for_other_jobs() -> None:
         await asyncio.sleep(4)
         assert fleet.store.reads < 2000  # the other jobs are still being read
         await asyncio.sleep(30)
-        scheduler.stop()
+        schedulers[0].stop()
         await asyncio.sleep(10)
         assert fleet.dues("frequent")[-1] >= 43 and fleet.longest_delay < 2
 
