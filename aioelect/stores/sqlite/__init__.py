@@ -1,7 +1,8 @@
-"""Locks in a SQLite file that the processes of one machine share.
+"""Locks and records in SQLite, for the processes of one machine.
 
-`store.py` passes each request to the thread in `worker.py`. That thread sends all pending requests to `database.py` as
-one batch, so a burst of requests needs only a few commits. The locking logic is in `write.sql` and `read.sql`.
+There are two files. The one that the user names (`records.py`) is synced to the disk, and survives a power cut. The
+one beside it (`locks.py`) is never synced, because no holder survives a power cut. Each file has its own thread
+(`worker.py`), so a lock doesn't wait for the sync of a record.
 """
 
 from aioelect.stores.sqlite.store import SqliteStore

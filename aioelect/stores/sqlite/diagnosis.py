@@ -1,15 +1,11 @@
-"""The checks of `aioelect doctor` for a SQLite file.
-
-None of the checks opens the file, because closing it again would drop the file locks that this process holds.
-"""
+"""The checks of `aioelect doctor`, which also explain why a request has failed."""
 
 import os
 import re
 from pathlib import Path
 
 from aioelect._core.store import Finding
-
-MOUNT_TABLE = Path("/proc/self/mounts")
+from aioelect.stores.sqlite import host
 
 # The types of file system through which another machine, or the host of a virtual machine, can reach the same file.
 _SHARED = re.compile(
@@ -19,13 +15,31 @@ _SHARED = re.compile(
 
 
 def diagnose(path: Path) -> list[Finding]:
-    """Check the file, which doesn't have to exist yet. This function blocks."""
-    path = Path(os.path.realpath(path))  # SQLite keeps its journal beside the target of a symbolic link
-    return [_check_file_system(path), _check_journal(path), _check_permissions(path)]
+    """Check the files, which don't have to exist yet. This function blocks."""
+    path = Path(os.path.realpath(path))
+    writable = Finding("ok", "permissions", "this user can write the files and their directory")
+    return [_check_file_system(path), _check_journal(path), access_problem(path) or writable]
+
+
+def access_problem(path: Path) -> Finding | None:
+    """Return the reason why this user can't open or create the store's files, if there is one."""
+    path = host.real_path(path)
+    suffixes = "", "-journal", host.LOCKS, f"{host.LOCKS}-journal", host.GUARD
+    existing = filter(os.path.exists, [*(Path(f"{path}{suffix}") for suffix in suffixes), path.parent])
+    denied = [str(needed) for needed in existing if not os.access(needed, os.R_OK | os.W_OK)]
+    denied += [str(above) for above in filter(os.path.isdir, path.parents) if not os.access(above, os.X_OK)]
+    if denied:
+        advice = "Every instance needs access to the directory and the files. Users of one group need umask 002."
+        return Finding("error", "permissions", f"this user can't read and write {denied[0]}", advice)
+    if path.is_dir() or not path.parent.is_dir():
+        advice = "Create the directory, or correct the path. In a URL, an absolute path follows four slashes."
+        return Finding("error", "path", f"{path} is not a file in an existing directory", advice)
+    return None
 
 
 def _check_file_system(path: Path) -> Finding:
-    kind = _file_system_type(path)
+    mounts = host.mounts()
+    kind = next((mounts[candidate] for candidate in (path, *path.parents) if candidate in mounts), None)
     advice = "SQLite's locks are safe only on a local disk. Elsewhere, two instances can hold the same lock."
     if kind is None:
         return Finding("note", "filesystem", "can't determine the type of the file system", advice)
@@ -35,38 +49,14 @@ def _check_file_system(path: Path) -> Finding:
     return Finding("ok", "filesystem", f"the file system is {kind}")
 
 
-def _file_system_type(path: Path) -> str | None:
-    """Return the type of the innermost mount that contains the path. Return None if there is no Linux mount table."""
-    try:
-        lines = os.fsdecode(MOUNT_TABLE.read_bytes()).splitlines()
-    except OSError:
-        return None
-    types = {}
-    for line in lines:
-        _, escaped, kind, *_ = line.split(" ")
-        mount_point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped)
-        types[Path(mount_point)] = kind
-    return next((types[candidate] for candidate in (path, *path.parents) if candidate in types), None)
-
-
 def _check_journal(path: Path) -> Finding:
     # The "-wal" file exists while a connection uses WAL mode. If no connection does, the mode is harmless, because the
     # store switches back to the rollback journal when it connects.
-    if os.path.lexists(f"{path}-wal"):
-        advice = (
-            "New instances can't connect, and SQLite before 3.51.3 can corrupt the file. Stop all processes that have "
-            "the file open. The next instance that starts will switch back to the rollback journal."
-        )
-        return Finding("error", "journal", "the file has been switched to WAL mode", advice)
+    for file in f"{path}", f"{path}{host.LOCKS}":
+        if os.path.lexists(f"{file}-wal"):
+            advice = (
+                "New instances can't connect, and SQLite before 3.51.3 can corrupt the file. Stop all processes that "
+                "have the file open. The next instance that starts will switch back to the rollback journal."
+            )
+            return Finding("error", "journal", f"{file} has been switched to WAL mode", advice)
     return Finding("ok", "journal", "WAL mode is not in use")
-
-
-def _check_permissions(path: Path) -> Finding:
-    if not os.path.lexists(path.parent):
-        advice = "Create the directory, or correct the path."
-        return Finding("error", "permissions", f"the directory {path.parent} is missing or inaccessible", advice)
-    existing = filter(os.path.exists, (path.parent, path, Path(f"{path}-journal")))
-    if denied := [str(needed) for needed in existing if not os.access(needed, os.R_OK | os.W_OK)]:
-        advice = "Every instance needs read and write access to the directory, the file and its journal."
-        return Finding("error", "permissions", f"this user can't read and write {', '.join(denied)}", advice)
-    return Finding("ok", "permissions", "this user can write the file and its directory")

@@ -1,93 +1,90 @@
-"""`SqliteStore`, which turns each call into a `Request` for the thread that accesses the file."""
+"""`SqliteStore`, which passes each request to the thread of the right file."""
 
 import asyncio
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TypeVar, TypeVarTuple
 
+from aioelect._core import timing
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder, Locking
 from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
 from aioelect.errors import StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
-from aioelect.stores.sqlite import diagnosis
-from aioelect.stores.sqlite.database import Request, Write
-from aioelect.stores.sqlite.worker import Worker
+from aioelect.stores.sqlite import diagnosis, locks
+from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
+from aioelect.stores.sqlite.locks import Rows, Scope
+from aioelect.stores.sqlite.records import RecordFile
+from aioelect.stores.sqlite.worker import D, Kind, S, Worker
 
-_PERMIT_NAME = re.compile(r"(.*)#(0|[1-9][0-9]{0,8})")
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
-class _Locks:
+class _SqliteLocking:
     """Sends the requests for a lock or, if `permits` is given, for any permit of a semaphore."""
 
-    def __init__(self, workers: PerLoop[Worker], permits: int | None = None) -> None:
-        self._workers = workers
+    def __init__(
+        self,
+        locks: PerLoop[Worker[LockFile, Rows]],
+        records: PerLoop[Worker[RecordFile, str | None]],
+        permits: int | None = None,
+    ) -> None:
+        self._locks = locks
+        self._records = records
         self._permits = permits
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        request = self._request("acquire", claim)._replace(queue=queue)
-        match await self._call(request, timeout):
-            case [True, token, permit]:
-                return Granted(token, permit if self._permits else 0)
-            case reply:
-                _, expires, identity = reply
-                return Held(_remaining(expires), identity)
+        scope, deadline = Scope.of(claim.name, self._permits), clock.now() + timeout
+        while True:
+            try:
+                return await _call(self._locks, "write", deadline - clock.now(), locks.acquire, scope, claim, queue)
+            except OutOfTokens as error:
+                token = error.args[0]
+            await _call(self._records, "write", deadline - clock.now(), RecordFile.reserve, token)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
-        return bool(await self._call(self._request("renew", claim), timeout))
+        return await _call(self._locks, "renew", timeout, locks.renew, Scope.of(claim.name, self._permits), claim)
 
     async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        return bool(await self._call(self._request("release", claim)._replace(again=again, keep=keep), timeout))
+        scope = Scope.of(claim.name, self._permits)
+        return await _call(self._locks, "release", timeout, locks.release, scope, claim, again, keep)
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
-        return self._watch(Request("next_chance" if waiter else "terms", *self._rows(name), waiter), hint)
+        scope = Scope.of(name, self._permits)
+        known_tokens: list[int] | None = None
 
-    def _request(self, action: Write, claim: Claim) -> Request:
-        rows = self._rows(claim.name)
-        return Request(action, *rows, claim.waiter, claim.owner, claim.ttl, claim.identity, claim.metadata)
+        def on_change(rows: Rows) -> None:
+            nonlocal known_tokens
+            if waiter:
+                hint(rows.delay(scope, waiter))
+            elif (tokens := [row.token for row in rows.held(scope)]) != known_tokens:
+                known_tokens = tokens
+                hint(0)
 
-    def _rows(self, name: str) -> tuple[str, int, int]:
-        """Return the name, the first permit and the last permit that select this lock's rows in the `locks` table.
-
-        A semaphore covers all its permits, a name like "api#2" covers one permit, and a plain lock uses -1 for both.
-        """
-        if self._permits:
-            return name, 0, self._permits - 1
-        if found := _PERMIT_NAME.fullmatch(name):
-            return found[1], int(found[2]), int(found[2])
-        return name, -1, -1
-
-    async def _call(self, request: Request, timeout: float) -> Any:
-        with self._workers.use() as worker:
-            return await worker.call(request, timeout)
-
-    @contextmanager
-    def _watch(self, request: Request, hint: Hint) -> Iterator[None]:
-        with self._workers.use() as worker, worker.watch(request, hint):
-            yield
+        return _watch(self._locks, scope.name, on_change)
 
 
-class SqliteStore(_Locks):
+class SqliteStore(_SqliteLocking):
     """Stores locks and records in a SQLite file, for several processes on one machine. It needs no server or extra.
 
     Only processes that open the same file exclude each other. If each container or host has its own file, each of them
     elects its own leader, and no error is raised. Network file systems are not supported.
 
-    The file is created by the first write. Each event loop that uses the store starts one thread, which exits when
-    it is idle.
+    The first write creates the file, and others beside it whose names begin with the same path. Each event loop that
+    uses the store starts up to two threads, which exit when they are idle. A ttl may be at most 24 hours.
 
     Args:
         path: a file that only aioelect uses, in a directory that exists and is writable. A relative path is resolved
             immediately, and the result is logged at level INFO.
 
     Raises:
-        ConfigurationError: If `path` is not a file path. If the file can't be used, the first request raises
+        ConfigurationError: `path` is not a file path. If the file can't be used, the first request raises
             `StoreRejected`.
 
     Examples:
@@ -100,7 +97,11 @@ class SqliteStore(_Locks):
         self._path = Path(path).absolute()
         if not Path(path).is_absolute():
             logger.info("the SQLite store %s is at %s; all instances must use this file", path, self._path)
-        super().__init__(PerLoop(partial(Worker, self._path), Worker.aclose))
+        absolute = self._path  # the workers must not refer to the store
+        super().__init__(
+            PerLoop(lambda: Worker(LockFile(absolute), locks.read_rows), Worker.aclose),
+            PerLoop(lambda: Worker(RecordFile(absolute), RecordFile.values), Worker.aclose),
+        )
 
     def __repr__(self) -> str:
         return f"<SqliteStore {self._path}>"
@@ -110,24 +111,33 @@ class SqliteStore(_Locks):
         """The absolute path of the file."""
         return self._path
 
+    def check_ttl(self, ttl: float) -> None:
+        """Raise ConfigurationError if the ttl is longer than 24 hours."""
+        if ttl > timing.MAX_TTL:
+            raise validation.invalid_argument("ttl", ttl, "at most 24 hours on SQLite, where a reboot may end a lock")
+
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
-        reply = await self._call(Request("holder", *self._rows(name)), timeout)
-        if reply is None:
-            return None
-        identity, token, expires, metadata, since = reply
-        return Holder(identity, token, _remaining(expires), metadata, datetime.fromtimestamp(since / 1e6, UTC))
+        scope = Scope.of(name)
+        (rows,) = await _call(self._locks, "read", timeout, locks.read_rows, [scope.name])
+        for row in rows.held(scope):
+            remaining, since = max(0.0, row.expires - clock.now()), datetime.fromtimestamp(row.since / 1e6, UTC)
+            return Holder(row.identity, row.token, remaining, row.metadata, since)
+        return None
 
     async def aclose(self) -> None:
-        await self._workers.aclose()
+        await self._locks.aclose()
+        await self._records.aclose()
 
     def any_permit(self, permits: int) -> Locking:
-        return _Locks(self._workers, permits)
+        return _SqliteLocking(self._locks, self._records, permits)
 
     async def names(self, *, timeout: float) -> Sequence[str]:
-        return list(await self._call(Request("names"), timeout))
+        return await _call(self._locks, "read", timeout, locks.names)
 
     async def waiters(self, name: str, *, timeout: float) -> Sequence[str | None]:
-        return list(await self._call(Request("waiters", *self._rows(name)), timeout))
+        scope = Scope.of(name)  # a plain name stands for a lock or for a whole semaphore
+        (rows,) = await _call(self._locks, "read", timeout, locks.read_rows, [scope.name])
+        return [row.identity for row in rows.waiters if name == scope.name or row.low <= scope.low <= row.high]
 
     async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
         """Check the type of the file system, the journal mode, and this user's permissions."""
@@ -138,24 +148,35 @@ class SqliteStore(_Locks):
             raise StoreUnavailable(message, reason="timeout") from None
 
     async def force_release(self, name: str, token: int, *, timeout: float) -> bool:
-        return bool(await self._call(Request("force_release", *self._rows(name), token=token), timeout))
+        return await _call(self._locks, "release", timeout, locks.force_release, Scope.of(name), token)
 
     async def read_record(self, name: str, *, timeout: float) -> str | None:
-        value: str | None = await self._call(Request("read_record", name), timeout)
-        return value
+        return (await _call(self._records, "read", timeout, RecordFile.values, [name]))[0]
 
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
-        return bool(await self._call(Request("write_record", name, value=value, expected=expected), timeout))
+        return await _call(self._records, "write", timeout, RecordFile.replace, name, value, expected)
+
+    async def delete_record(self, name: str, *, expected: str, timeout: float) -> bool:
+        return await _call(self._records, "write", timeout, RecordFile.replace, name, None, expected)
 
     def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
-        return self._watch(Request("read_record", name), hint)
+        return _watch(self._records, name, lambda _: hint(0))
+
+
+async def _call(
+    workers: PerLoop[Worker[D, S]], kind: Kind, timeout: float, request: Callable[[D, *Ts], T], *args: *Ts
+) -> T:
+    with workers.use() as worker:
+        return await worker.call(kind, lambda database: request(database, *args), timeout)
+
+
+@contextmanager
+def _watch(workers: PerLoop[Worker[D, S]], name: str, on_change: Callable[[S], object]) -> Iterator[None]:
+    with workers.use() as worker, worker.watch(name, on_change):
+        yield
 
 
 def _check_path(path: object) -> None:
     if not isinstance(path, (str, os.PathLike)) or not re.fullmatch(r"(?!:memory:|[\w+]+://)[^\0]+", str(path)):
         expected = "the path of a file, such as '/var/lib/shop/locks.db'"
         raise validation.invalid_argument("path", masked(str(path)), expected)
-
-
-def _remaining(expires: float) -> float:
-    return max(0.0, expires - clock.now())

@@ -1,96 +1,98 @@
-"""The thread that runs SQLite's blocking calls for one event loop."""
+"""The thread that runs SQLite's blocking calls on one file, for one event loop."""
 
 import _thread
 import asyncio
-import copy
-import math
+import itertools
 import os
 import queue
+import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, NamedTuple, get_args
+from functools import partial
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
-from aioelect._core.store import Hint
 from aioelect._util import clock
+from aioelect._util.tasks import Alarm, spawn
 from aioelect.errors import StoreError, StoreUnavailable
-from aioelect.stores.sqlite.database import Busy, Database, Request, Write
+from aioelect.stores.sqlite import host
+from aioelect.stores.sqlite.database import Busy, Database
 
-_WRITES = get_args(Write)
-_SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
-# An idle thread checks at this interval, in seconds, whether its event loop was closed without stopping the thread.
-_IDLE_CHECK = 5.0
+D = TypeVar("D", bound=Database)
+S = TypeVar("S")
+T = TypeVar("T")
+
+Kind = Literal["read", "write", "renew", "release", "stop"]
+
+_SHORTEST_POLL, _LONGEST_POLL = 0.002, 0.1
+_IDLE_CHECK = 5.0  # the seconds between an idle thread's checks whether its event loop was closed without stopping it
 _CLOSE_TIMEOUT = 1.0
+_BUSY_PAUSE = 0.001
 _UNKNOWN = object()
+
+# SQLite tracks its file locks in memory. A child forked during a statement would see the file as locked forever.
+_fork_guards = {suffix: threading.Lock() for suffix in ("", host.LOCKS)}
+if hasattr(os, "register_at_fork"):  # not on Windows
+    for _guard in _fork_guards.values():
+        os.register_at_fork(before=_guard.acquire, after_in_parent=_guard.release, after_in_child=_guard.release)
 
 
 class _Call(NamedTuple):
-    request: Request
+    priority: int
+    sequence: int
+    kind: Kind
+    request: Callable[[Any], object]
     reply: asyncio.Future[Any]
 
 
 @dataclass(eq=False)
 class _Watch:
-    request: Request
-    hint: Hint
-    last_reply: object = _UNKNOWN
-    hint_at: float = math.inf
-
-    def update(self, reply: Any) -> None:
-        """Decide from the latest poll's reply when to notify the watcher.
-
-        A waiter is notified at its next chance to acquire the lock. Any other watcher is notified if the reply changed.
-        """
-        if self.request.action == "next_chance":
-            self.hint_at = reply
-        elif reply != self.last_reply:
-            self.hint_at = 0.0
-        self.last_reply = reply
+    name: str
+    on_change: Callable[[Any], object]
+    state: object = _UNKNOWN
 
 
-class Worker:
-    """A thread that executes requests in batches, and polls the file for changes while any lock or record is watched.
+class Worker(Generic[D, S]):
+    """Executes requests one at a time, renewals first, and polls the file for changes while any name is watched.
 
-    All pending writes share the next commit, so a renewal waits for at most one commit before its own. Writes are
-    executed in order, so a release that undoes a cancelled acquisition always runs after that acquisition.
+    Args:
+        read_states: returns the current state of each of the watched names.
     """
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, database: D, read_states: Callable[[D, Sequence[str]], list[S]]) -> None:
+        self._database = database  # only the thread uses it
+        self._read_states = read_states
         self._loop = asyncio.get_running_loop()
-        self._inbox: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()  # None only wakes the thread
+        self._inbox: queue.PriorityQueue[_Call] = queue.PriorityQueue()
+        self._sequence = itertools.count()
         self._watches: set[_Watch] = set()
-        self._stopping = False
+        self._next_poll = Alarm()
+        self._polled: object = None  # the version of the file and the watches, as of the last poll
+        self._polling: asyncio.Task[None] | None = None
         self._stopped: asyncio.Future[None] = self._loop.create_future()
-        # Only the worker thread uses the following attributes.
-        self._database = Database(path)
-        self._version: object = None
-        self._changed_at = clock.now()
         # The higher-level APIs don't work here. An executor rejects work once the main thread has exited, and under
         # gevent, `Thread.start()` would switch to other greenlets in the middle of an iteration of the event loop.
         _thread.start_new_thread(self._run, ())
 
-    async def call(self, request: Request, timeout: float) -> Any:
-        """Return the reply to a request. On timeout or cancellation, a request that hasn't started is dropped."""
-        call = _Call(request, self._loop.create_future())
-        self._inbox.put(call)
+    async def call(self, kind: Kind, request: Callable[[D], T], timeout: float | None) -> T:
+        """Return the result of a request. On timeout or cancellation, a request that hasn't started is dropped."""
         try:
             async with asyncio.timeout(timeout):
-                return await call.reply
+                reply: T = await self._send(kind, request, self._loop.create_future())
+                return reply
         except TimeoutError:
-            message = f"timed out waiting for {self._path}: the disk is slow, or a stopped process has locked the file"
-            raise StoreUnavailable(message, reason="timeout") from None
+            problem = "the disk is slow, or a stopped process has locked the file"
+            raise StoreUnavailable(
+                f"timed out waiting for {self._database.path}: {problem}", reason="timeout"
+            ) from None
 
     @contextmanager
-    def watch(self, request: Request, hint: Hint) -> Iterator[None]:
-        """Repeat the read `request` whenever the file changes, for the duration of the `with` block.
-
-        The callback `hint` is called when the reply changes or, for a waiter, when the lock may be available.
-        """
-        watch = _Watch(request, hint)
-        self._watches.add(watch)
-        self._inbox.put(None)
+    def watch(self, name: str, on_change: Callable[[S], object]) -> Iterator[None]:
+        """Pass the state of the name to `on_change` after the next poll, and then whenever it has changed."""
+        self._watches.add(watch := _Watch(name, on_change))
+        self._polling = self._polling or spawn(self._keep_polling())
+        self._next_poll.wake_within(_SHORTEST_POLL)
         try:
             yield
         finally:
@@ -98,89 +100,62 @@ class Worker:
 
     async def aclose(self) -> None:
         """Let the thread finish the pending requests and close the file."""
-        self._stopping = True
-        self._inbox.put(None)
-        await asyncio.wait({self._stopped}, timeout=_CLOSE_TIMEOUT)
+        if self._polling:
+            self._polling.cancel()
+        await asyncio.wait({self._send("stop", Database.close, self._stopped)}, timeout=_CLOSE_TIMEOUT)
+
+    async def _keep_polling(self) -> None:
+        changed_at = clock.now()
+        while watches := list(self._watches):
+            with suppress(StoreError):  # the next successful poll will detect any changes
+                for watch, state in await self.call("read", partial(self._poll, watches), None):
+                    if watch in self._watches and state != watch.state:
+                        watch.state, changed_at = state, clock.now()
+                        watch.on_change(state)
+            # Polls are most frequent after a change, because another often follows.
+            await self._next_poll.sleep(min(max((clock.now() - changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL))
+        self._polling = None
+
+    def _poll(self, watches: list[_Watch], database: D) -> list[tuple[_Watch, S]]:
+        if (polled := (database.version(), watches)) == self._polled:
+            return []
+        states = self._read_states(database, [watch.name for watch in watches])
+        self._polled = polled
+        return list(zip(watches, states, strict=True))
+
+    def _send(self, kind: Kind, request: Callable[[D], T], reply: asyncio.Future[T]) -> asyncio.Future[T]:
+        self._inbox.put(_Call({"renew": 0, "stop": 2}.get(kind, 1), next(self._sequence), kind, request, reply))
+        return reply
 
     def _run(self) -> None:
         pid = os.getpid()
-        pending: list[_Call] = []
-        try:
-            while not self._loop.is_closed() and (pending or not self._stopping or not self._inbox.empty()):
-                pending += self._receive(_SHORTEST_POLL if pending else self._poll_interval())
-                if os.getpid() != pid:  # under gevent, this thread is a greenlet, which survives a fork
+        while not self._loop.is_closed():
+            with suppress(queue.Empty):
+                call = self._inbox.get(timeout=_IDLE_CHECK)
+                # Under gevent, this thread is a greenlet, which survives a fork.
+                if call.kind == "stop" or os.getpid() != pid:
                     break
-                writes = [call for call in pending if call.request.action in _WRITES]
-                reads = [call for call in pending if call.request.action not in _WRITES]
-                pending = self._attempt(self._database.write, writes) + self._attempt(self._database.read, reads)
-                self._poll()
-        finally:
+                if not call.reply.done():
+                    self._execute(call)
+        with _fork_guards[self._database.suffix]:
             self._database.close()
-            self._in_loop(self._stopped.set_result, None)
+        self._complete(self._stopped, self._stopped.set_result, None)
 
-    def _receive(self, timeout: float) -> list[_Call]:
-        received = []
-        with suppress(queue.Empty):
-            received.append(self._inbox.get(timeout=timeout))
-            while True:
-                received.append(self._inbox.get_nowait())
-        return [call for call in received if call]
+    def _execute(self, call: _Call) -> None:
+        try:
+            with _fork_guards[self._database.suffix]:
+                if call.kind in ("read", "write"):  # a holder may finish its work, such as the application's migration
+                    self._database.verify()
+                with self._database.connected(create=call.kind == "write"):
+                    result = call.request(self._database)
+        except Busy:
+            time.sleep(_BUSY_PAUSE)
+            self._send(call.kind, call.request, call.reply)
+        except Exception as error:
+            self._complete(call.reply, call.reply.set_exception, error)
+        else:
+            self._complete(call.reply, call.reply.set_result, result)
 
-    def _attempt(self, run: Callable[[Sequence[Request]], list[Any]], calls: list[_Call]) -> list[_Call]:
-        """Execute the calls as one batch, except those that have timed out or been cancelled.
-
-        Return the calls that have to be retried because another connection had locked the file.
-        """
-        calls = [call for call in calls if not call.reply.done()]
-        if calls:
-            try:
-                self._in_loop(_succeed, calls, run([call.request for call in calls]))
-            except Busy:
-                return calls
-            except StoreError as error:
-                self._in_loop(_fail, calls, error)
-        return []
-
-    def _poll_interval(self) -> float:
-        """Return the seconds until the next poll. Polls are most frequent after a change, as another often follows."""
-        if not self._watches:
-            return _IDLE_CHECK
-        return min(max((clock.now() - self._changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL)
-
-    def _poll(self) -> None:
-        watches = list(self._watches.copy())
-        if not watches:
-            return
-        with suppress(Busy, StoreError):  # the next successful poll will detect any changes
-            version = self._database.version()
-            if version != self._version or any(watch.last_reply is _UNKNOWN for watch in watches):
-                replies = self._database.read([watch.request for watch in watches])
-                for watch, reply in zip(watches, replies, strict=True):
-                    watch.update(reply)
-                self._version, self._changed_at = version, clock.now()
-        now = clock.now()
-        if due := [watch for watch in watches if watch.hint_at <= now]:
-            for watch in due:
-                watch.hint_at = math.inf
-            self._in_loop(self._give_hints, due)
-
-    def _give_hints(self, watches: list[_Watch]) -> None:
-        for watch in watches:
-            if watch in self._watches:
-                watch.hint(0)
-
-    def _in_loop(self, function: Callable[..., object], *args: object) -> None:
+    def _complete(self, future: asyncio.Future[Any], setter: Callable[[T], None], value: T) -> None:
         with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(function, *args)
-
-
-def _succeed(calls: list[_Call], replies: list[Any]) -> None:
-    for call, reply in zip(calls, replies, strict=True):
-        if not call.reply.done():
-            call.reply.set_result(reply)
-
-
-def _fail(calls: list[_Call], error: StoreError) -> None:
-    for call in calls:
-        if not call.reply.done():
-            call.reply.set_exception(copy.copy(error))  # each caller needs a traceback of its own
+            self._loop.call_soon_threadsafe(lambda: future.done() or setter(value))
