@@ -23,7 +23,7 @@ def diagnose(path: Path) -> list[Finding]:
 
 def access_problem(path: Path) -> Finding | None:
     """Return the reason why this user can't open or create the store's files, if there is one."""
-    path = host.real_path(path)
+    path = Path(host.real_path(path))
     suffixes = "", "-journal", host.LOCKS, f"{host.LOCKS}-journal", host.GUARD
     existing = filter(os.path.exists, [*(Path(f"{path}{suffix}") for suffix in suffixes), path.parent])
     denied = [str(needed) for needed in existing if not os.access(needed, os.R_OK | os.W_OK)]

@@ -12,15 +12,15 @@ PROC = Path("/proc")
 LOCKS, GUARD = "-locks", "-guard"  # the suffixes of the files beside the one that the user names
 
 
-def real_path(path: Path, suffix: str = "") -> Path:
+def real_path(path: Path, suffix: str = "") -> str:
     """Return the path of the store's file, or of a file beside it. If `path` is a symbolic link, it is followed."""
-    return Path(f"{os.path.realpath(path) if os.path.islink(path) else path}{suffix}")  # noqa: PTH114 - never raises
+    return f"{os.path.realpath(path) if os.path.islink(path) else path}{suffix}"  # noqa: PTH114 - never raises
 
 
-def inode(file: Path) -> tuple[int, int] | None:
+def inode(file: str) -> tuple[int, int] | None:
     """Return what identifies the file, or None if there is no such file."""
     try:
-        status = file.stat()
+        status = os.stat(file)  # noqa: PTH116 - every request calls this, and pathlib is slower
     except FileNotFoundError:
         return None
     return status.st_dev, status.st_ino

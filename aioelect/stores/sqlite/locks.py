@@ -1,11 +1,13 @@
 """The requests for locks. A request that raises `Busy` is repeated from its start, so each one is idempotent.
 
-Safety rests on the table's unique key: a lock is granted by inserting its row, which stays until it is released or has
-expired. The queue is evaluated in Python, on rows that may be slightly old, which affects only fairness.
+Safety rests on one statement, in `LockFile.grant`, which inserts a holder's row only if there is none. The queue is
+evaluated in Python, on rows that may be slightly old, which affects only fairness.
 
 The time is read before a statement runs, so it may be slightly old too. That is safe: a holder counts its ttl from when
 it sent the request, which is earlier still, and an old time only makes another holder's lock appear to last longer.
 """
+
+# ruff: noqa: S608 - statements are joined only from constants
 
 import json
 from collections.abc import Sequence
@@ -19,7 +21,23 @@ from aioelect.stores.sqlite.lock_file import LockFile
 
 _NO_PERMIT = -1
 _RESERVATION = 0.5  # the seconds for which a free lock is kept for the first waiter, which may have crashed
-_OURS = "name = :name AND permit BETWEEN :low AND :high AND owner = :owner AND expires > :now AND NOT released"
+_HELD = "name = :name AND low BETWEEN :low AND :high AND waiter = '' AND expires > :now"
+_QUEUED = "name = :name AND low = :low AND high = :high AND waiter = :waiter"
+
+
+class Row(NamedTuple):
+    """A holder or a waiter, as described at the table's definition. Here, `expires` is on `clock.now()`."""
+
+    token: int
+    low: int
+    high: int
+    waiter: str
+    owner: str | None
+    identity: str
+    metadata: str | None
+    since: int
+    reserved: bool
+    expires: float
 
 
 class Scope(NamedTuple):
@@ -37,129 +55,108 @@ class Scope(NamedTuple):
         name, permit = split_permit(name) or (name, _NO_PERMIT)
         return cls(name, permit, permit)
 
+    def holders(self, rows: list[Row]) -> list[Row]:
+        return [row for row in rows if not row.waiter and self.low <= row.low <= self.high]
 
-class _Lock(NamedTuple):
-    permit: int
-    owner: str
-    identity: str
-    metadata: str | None
-    token: int
-    since: int  # in microseconds on the wall clock
-    expires: float
+    def free(self, rows: list[Row]) -> int:
+        return self.high - self.low + 1 - len(self.holders(rows))
 
-
-class _Waiter(NamedTuple):
-    position: int
-    low: int
-    high: int
-    waiter: str
-    identity: str
-    reserved: bool
-    expires: float
-
-
-class Rows(NamedTuple):
-    """The rows of one name that had not expired when they were read. Their times are on `clock.now()`."""
-
-    locks: list[_Lock]
-    waiters: list[_Waiter]
-
-    def held(self, scope: Scope) -> list[_Lock]:
-        return [row for row in self.locks if scope.low <= row.permit <= scope.high]
-
-    def free(self, scope: Scope) -> int:
-        return scope.high - scope.low + 1 - len(self.held(scope))
-
-    def ahead(self, scope: Scope, waiter: str | None) -> list[_Waiter]:
-        queue = (row for row in self.waiters if (row.low, row.high) == (scope.low, scope.high))
+    def ahead(self, rows: list[Row], waiter: str | None) -> list[Row]:
+        queue = (row for row in rows if row.waiter and (row.low, row.high) == (self.low, self.high))
         return list(takewhile(lambda row: row.waiter != waiter, queue))
 
-    def delay(self, scope: Scope, waiter: str) -> float:
-        """Return the seconds until the waiter should send its next request, unless these rows change."""
-        served_first = self.ahead(scope, waiter)[: self.free(scope)]
-        if sum(row.reserved for row in served_first) < self.free(scope):
+    def delay(self, rows: list[Row], waiter: str) -> float:
+        """Return the seconds until the waiter should send its next request, unless the rows change."""
+        served_first = self.ahead(rows, waiter)[: self.free(rows)]
+        if sum(row.reserved for row in served_first) < self.free(rows):
             return 0.0  # the request will either acquire a free permit, or reserve it for a waiter ahead
-        return max(0.0, min(row.expires for row in self.held(scope) + served_first) - clock.now())
+        return max(0.0, min(row.expires for row in self.holders(rows) + served_first) - clock.now())
 
 
-def read_rows(file: LockFile, names: Sequence[str]) -> list[Rows]:
+def read_rows(file: LockFile, names: Sequence[str]) -> list[list[Row]]:
+    """Return the unexpired rows of each name, in the order of their arrival."""
     query = """
-        SELECT json_group_array(json_array(
-            json((SELECT json_group_array(json_array(permit, owner, identity, metadata, token, since, expires + :offset))
-                  FROM locks WHERE name = names.value AND expires > :now)),
-            json((SELECT json_group_array(json_array(position, low, high, waiter, identity, reserved, expires + :offset))
-                  FROM waiters WHERE name = names.value AND expires > :now))
-        )) FROM json_each(:names) AS names
+        SELECT json_group_array(json((
+            SELECT json_group_array(json_array(
+                token, low, high, waiter, owner, identity, metadata, since, reserved, expires + :offset
+            )) FROM claims WHERE name = names.value AND expires > :now
+        ))) FROM json_each(:names) AS names
     """
     found = file.read(query, names=json.dumps(names), now=file.now(), offset=file.clock_offset)
-    return [Rows([*map(_Lock._make, locks)], sorted(map(_Waiter._make, waiters))) for locks, waiters in found]
+    return [sorted(map(Row._make, rows)) for rows in found]
 
 
 def names(file: LockFile) -> list[str]:
-    query = "SELECT json_group_array(json_array(name, permit)) FROM locks WHERE expires > :now"
+    """Return the names of the locks and permits that are held."""
+    query = "SELECT json_group_array(json_array(name, low)) FROM claims WHERE waiter = '' AND expires > :now"
     found = file.read(query, now=file.now())
     return [name if permit == _NO_PERMIT else permit_name(name, permit) for name, permit in found]
 
 
 def acquire(file: LockFile, scope: Scope, claim: Claim, queue: bool) -> Granted | Held:
-    file.write("DELETE FROM locks WHERE expires <= :now", now=file.now())
-    file.write("DELETE FROM waiters WHERE expires <= :now", now=file.now())
+    """Grant the lowest free permit, unless the waiters ahead need all that are free."""
     (rows,) = read_rows(file, [scope.name])
-    held, free = rows.held(scope), rows.free(scope)
+    holders, free = scope.holders(rows), scope.free(rows)
     # A request that doesn't queue has only one attempt, which must not fail because of a waiter that has crashed.
-    ahead = [row for row in rows.ahead(scope, claim.waiter) if queue or row.reserved]
-    ours = next((row for row in held if row.owner == claim.owner), None)
+    ahead = [row for row in scope.ahead(rows, claim.waiter) if queue or row.reserved]
+    ours = next((row for row in holders if row.owner == claim.owner), None)
     if ours and renew(file, scope, claim):  # an earlier attempt has succeeded
-        permit, token = ours.permit, ours.token
+        permit, token = ours.low, ours.token
     elif free > len(ahead):
-        permit = min(set(range(scope.low, scope.low + len(held) + 1)) - {row.permit for row in held})
+        permit = min(set(range(scope.low, scope.low + len(holders) + 1)) - {row.low for row in holders})
         token = file.grant(claim._replace(name=scope.name), permit)
     else:
         _reserve(file, ahead[:free])
         if queue:
             _enqueue(file, scope, claim)
         (rows,) = read_rows(file, [scope.name])
-        return Held(rows.delay(scope, claim.waiter), held[0].identity if held else None)
-    if rows.waiters:
-        file.write("DELETE FROM waiters WHERE name = :name AND waiter = :waiter", name=scope.name, waiter=claim.waiter)
+        return Held(scope.delay(rows, claim.waiter), holders[0].identity if holders else None)
+    if any(row.waiter == claim.waiter for row in rows):
+        file.write(f"DELETE FROM claims WHERE {_QUEUED}", **scope._asdict(), waiter=claim.waiter)
     return Granted(token, max(permit, 0))
 
 
 def renew(file: LockFile, scope: Scope, claim: Claim) -> bool:
-    statement = f"UPDATE locks SET renewed = :now, expires = :now + :ttl WHERE {_OURS}"  # noqa: S608 - no input
+    """Reset the ttl, and return whether the claim holds the lock."""
+    statement = f"UPDATE claims SET renewed = :now, expires = :now + :ttl WHERE {_HELD} AND owner = :owner"
     return file.write(statement, **scope._asdict(), owner=claim.owner, ttl=claim.ttl, now=file.now()).rowcount > 0
 
 
 def release(file: LockFile, scope: Scope, claim: Claim, again: bool, keep: float) -> bool:
-    if not again:  # A late retry must not remove a successor with the same waiter ID, so compare the owner.
-        file.write("DELETE FROM waiters WHERE name = :name AND owner = :owner", name=scope.name, owner=claim.owner)
+    """Leave the queue, reserve the lock for the first waiter, and return whether the claim held the lock."""
+    parameters = claim._asdict() | scope._asdict() | {"keep": keep, "now": file.now()}
+    action = "UPDATE claims SET owner = NULL, expires = :now + :keep" if keep else "DELETE FROM claims"
+    statement = f"{action} WHERE {_HELD} AND owner = :owner"
+    no_waiters = "NOT EXISTS (SELECT 1 FROM claims WHERE name = :name AND waiter != '')"
+    if file.write(f"{statement} AND {no_waiters}", **parameters).rowcount:
+        return True
+    if not again:  # A late retry must not remove a successor with the same waiter ID, so the owner is compared too.
+        file.write(f"DELETE FROM claims WHERE {_QUEUED} AND owner = :owner", **parameters)
     (rows,) = read_rows(file, [scope.name])
-    freed = not keep and any(row.owner == claim.owner for row in rows.locks)
-    _reserve(file, rows.ahead(scope, None)[: rows.free(scope) + freed])
-    # This comes last, so that a repetition after `Busy` still finds the lock.
-    action = "UPDATE locks SET released = 1, expires = :now + :keep" if keep else "DELETE FROM locks"
-    cursor = file.write(f"{action} WHERE {_OURS}", **scope._asdict(), owner=claim.owner, keep=keep, now=file.now())
-    return cursor.rowcount > 0
+    freed = not keep and any(row.owner == claim.owner for row in scope.holders(rows))
+    _reserve(file, scope.ahead(rows, None)[: scope.free(rows) + freed])
+    return file.write(statement, **parameters).rowcount > 0  # last, so that a repetition still finds the lock
 
 
 def force_release(file: LockFile, scope: Scope, token: int) -> bool:
-    statement = "DELETE FROM locks WHERE name = :name AND permit = :low AND token = :token AND expires > :now"
+    """Release the lock if its holder has this token, and return whether it had."""
+    statement = f"DELETE FROM claims WHERE {_HELD} AND token = :token"
     return file.write(statement, **scope._asdict(), token=token, now=file.now()).rowcount > 0
 
 
 def _enqueue(file: LockFile, scope: Scope, claim: Claim) -> None:
     # A live waiter sends a request at least once per ttl, which keeps its place in the queue.
     statement = """
-        INSERT INTO waiters (name, low, high, waiter, owner, identity, renewed, expires)
+        INSERT INTO claims (name, low, high, waiter, owner, identity, renewed, expires)
         VALUES (:name, :low, :high, :waiter, :owner, :identity, :now, :now + 1.25 * :ttl + 1)
-        ON CONFLICT (name, waiter) DO UPDATE
+        ON CONFLICT (name, low, high, waiter) DO UPDATE
         SET owner = :owner, identity = :identity, renewed = :now, expires = excluded.expires, reserved = 0
     """
     file.write(statement, **claim._asdict() | scope._asdict(), now=file.now())
 
 
-def _reserve(file: LockFile, waiters: list[_Waiter]) -> None:
-    statement = "UPDATE waiters SET reserved = 1, expires = :at WHERE position = :position AND waiter = :waiter"
+def _reserve(file: LockFile, waiters: list[Row]) -> None:
+    statement = "UPDATE claims SET reserved = 1, expires = :expires WHERE token = :token"
     for row in waiters:
         if not row.reserved:
-            file.write(statement, position=row.position, waiter=row.waiter, at=file.now() + _RESERVATION)
+            file.write(statement, token=row.token, expires=file.now() + _RESERVATION)

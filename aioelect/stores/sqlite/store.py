@@ -18,7 +18,7 @@ from aioelect.errors import StoreUnavailable
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.sqlite import diagnosis, locks
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
-from aioelect.stores.sqlite.locks import Rows, Scope
+from aioelect.stores.sqlite.locks import Row, Scope
 from aioelect.stores.sqlite.records import RecordFile
 from aioelect.stores.sqlite.worker import D, Kind, S, Worker
 
@@ -31,7 +31,7 @@ class _SqliteLocking:
 
     def __init__(
         self,
-        locks: PerLoop[Worker[LockFile, Rows]],
+        locks: PerLoop[Worker[LockFile, list[Row]]],
         records: PerLoop[Worker[RecordFile, str | None]],
         permits: int | None = None,
     ) -> None:
@@ -59,11 +59,11 @@ class _SqliteLocking:
         scope = Scope.of(name, self._permits)
         known_tokens: list[int] | None = None
 
-        def on_change(rows: Rows) -> None:
+        def on_change(rows: list[Row]) -> None:
             nonlocal known_tokens
             if waiter:
-                hint(rows.delay(scope, waiter))
-            elif (tokens := [row.token for row in rows.held(scope)]) != known_tokens:
+                hint(scope.delay(rows, waiter))
+            elif (tokens := [row.token for row in scope.holders(rows)]) != known_tokens:
                 known_tokens = tokens
                 hint(0)
 
@@ -119,7 +119,7 @@ class SqliteStore(_SqliteLocking):
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         scope = Scope.of(name)
         (rows,) = await _call(self._locks, "read", timeout, locks.read_rows, [scope.name])
-        for row in rows.held(scope):
+        for row in scope.holders(rows):
             remaining, since = max(0.0, row.expires - clock.now()), datetime.fromtimestamp(row.since / 1e6, UTC)
             return Holder(row.identity, row.token, remaining, row.metadata, since)
         return None
@@ -137,7 +137,7 @@ class SqliteStore(_SqliteLocking):
     async def waiters(self, name: str, *, timeout: float) -> Sequence[str | None]:
         scope = Scope.of(name)  # a plain name stands for a lock or for a whole semaphore
         (rows,) = await _call(self._locks, "read", timeout, locks.read_rows, [scope.name])
-        return [row.identity for row in rows.waiters if name == scope.name or row.low <= scope.low <= row.high]
+        return [row.identity for row in rows if row.waiter and (name == scope.name or row.low <= scope.low <= row.high)]
 
     async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
         """Check the type of the file system, the journal mode, and this user's permissions."""

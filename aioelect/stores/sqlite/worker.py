@@ -91,7 +91,8 @@ class Worker(Generic[D, S]):
     def watch(self, name: str, on_change: Callable[[S], object]) -> Iterator[None]:
         """Pass the state of the name to `on_change` after the next poll, and then whenever it has changed."""
         self._watches.add(watch := _Watch(name, on_change))
-        self._polling = self._polling or spawn(self._keep_polling())
+        if self._polling is None or self._polling.done():
+            self._polling = spawn(self._keep_polling())
         self._next_poll.wake_within(_SHORTEST_POLL)
         try:
             yield
@@ -114,7 +115,6 @@ class Worker(Generic[D, S]):
                         watch.on_change(state)
             # Polls are most frequent after a change, because another often follows.
             await self._next_poll.sleep(min(max((clock.now() - changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL))
-        self._polling = None
 
     def _poll(self, watches: list[_Watch], database: D) -> list[tuple[_Watch, S]]:
         if (polled := (database.version(), watches)) == self._polled:
@@ -151,7 +151,7 @@ class Worker(Generic[D, S]):
         except Busy:
             time.sleep(_BUSY_PAUSE)
             self._send(call.kind, call.request, call.reply)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - the caller raises it
             self._complete(call.reply, call.reply.set_exception, error)
         else:
             self._complete(call.reply, call.reply.set_result, result)
