@@ -19,7 +19,7 @@ from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.sqlite import diagnosis, locks
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 from aioelect.stores.sqlite.locks import Row, Scope
-from aioelect.stores.sqlite.records import RecordFile
+from aioelect.stores.sqlite.records import Change, RecordFile
 from aioelect.stores.sqlite.worker import D, Kind, S, Worker
 
 T = TypeVar("T")
@@ -154,10 +154,15 @@ class SqliteStore(_SqliteLocking):
         return (await _call(self._records, "read", timeout, RecordFile.values, [name]))[0]
 
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
-        return await _call(self._records, "write", timeout, RecordFile.replace, name, value, expected)
+        with self._records.use() as worker:
+            worker.database.pending.add(change := Change(name, value, expected))
+            try:
+                return await worker.call("write", lambda file: file.commit(change), timeout)
+            finally:
+                worker.database.pending.remove(change)
 
     async def delete_record(self, name: str, *, expected: str, timeout: float) -> bool:
-        return await _call(self._records, "write", timeout, RecordFile.replace, name, None, expected)
+        return await _call(self._records, "write", timeout, RecordFile.delete, name, expected)
 
     def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
         return _watch(self._records, name, lambda _: hint(0))

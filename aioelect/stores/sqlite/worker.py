@@ -61,7 +61,7 @@ class Worker(Generic[D, S]):
     """
 
     def __init__(self, database: D, read_states: Callable[[D, Sequence[str]], list[S]]) -> None:
-        self._database = database  # only the thread uses it
+        self.database = database  # only the thread uses its connection
         self._read_states = read_states
         self._loop = asyncio.get_running_loop()
         self._inbox: queue.PriorityQueue[_Call] = queue.PriorityQueue()
@@ -84,7 +84,7 @@ class Worker(Generic[D, S]):
         except TimeoutError:
             problem = "the disk is slow, or a stopped process has locked the file"
             raise StoreUnavailable(
-                f"timed out waiting for {self._database.path}: {problem}", reason="timeout"
+                f"timed out waiting for {self.database.path}: {problem}", reason="timeout"
             ) from None
 
     @contextmanager
@@ -137,17 +137,17 @@ class Worker(Generic[D, S]):
                     break
                 if not call.reply.done():
                     self._execute(call)
-        with _fork_guards[self._database.suffix]:
-            self._database.close()
+        with _fork_guards[self.database.suffix]:
+            self.database.close()
         self._complete(self._stopped, self._stopped.set_result, None)
 
     def _execute(self, call: _Call) -> None:
         try:
-            with _fork_guards[self._database.suffix]:
+            with _fork_guards[self.database.suffix]:
                 if call.kind in ("read", "write"):  # a holder may finish its work, such as the application's migration
-                    self._database.verify()
-                with self._database.connected(create=call.kind == "write"):
-                    result = call.request(self._database)
+                    self.database.verify()
+                with self.database.connected(create=call.kind == "write"):
+                    result = call.request(self.database)
         except Busy:
             time.sleep(_BUSY_PAUSE)
             self._send(call.kind, call.request, call.reply)
