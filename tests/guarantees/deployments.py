@@ -97,7 +97,8 @@ class Deployment:
 
     def delete_all(self) -> None:
         if self.file:
-            self.file.unlink()
+            for file in self.file.parent.iterdir():
+                file.unlink()
         for master in self.masters:
             master.call("FLUSHALL")
         match self.group:

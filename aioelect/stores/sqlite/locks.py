@@ -17,7 +17,7 @@ from typing import NamedTuple, Self
 from aioelect._core.names import permit_name, split_permit
 from aioelect._core.store import Claim, Granted, Held
 from aioelect._util import clock
-from aioelect.stores.sqlite.lock_file import LockFile
+from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 
 _NO_PERMIT = -1
 _RESERVATION = 0.5  # the seconds for which a free lock is kept for the first waiter, which may have crashed
@@ -93,18 +93,21 @@ def names(file: LockFile) -> list[str]:
     return [name if permit == _NO_PERMIT else permit_name(name, permit) for name, permit in found]
 
 
-def acquire(file: LockFile, scope: Scope, claim: Claim, queue: bool) -> Granted | Held:
+def acquire(file: LockFile, scope: Scope, claim: Claim, queue: bool) -> Granted | Held | OutOfTokens:
     """Grant the lowest free permit, unless the waiters ahead need all that are free."""
     (rows,) = read_rows(file, [scope.name])
     holders, free = scope.holders(rows), scope.free(rows)
     # A request that doesn't queue has only one attempt, which must not fail because of a waiter that has crashed.
     ahead = [row for row in scope.ahead(rows, claim.waiter) if queue or row.reserved]
     ours = next((row for row in holders if row.owner == claim.owner), None)
+    token: int | OutOfTokens
     if ours and renew(file, scope, claim):  # an earlier attempt has succeeded
         permit, token = ours.low, ours.token
     elif free > len(ahead):
         permit = min(set(range(scope.low, scope.low + len(holders) + 1)) - {row.low for row in holders})
         token = file.grant(claim._replace(name=scope.name), permit)
+        if isinstance(token, OutOfTokens):
+            return token
     else:
         _reserve(file, ahead[:free])
         if queue:

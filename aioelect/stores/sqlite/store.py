@@ -42,11 +42,10 @@ class _SqliteLocking:
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         scope, deadline = Scope.of(claim.name, self._permits), clock.now() + timeout
         while True:
-            try:
-                return await _call(self._locks, "write", deadline - clock.now(), locks.acquire, scope, claim, queue)
-            except OutOfTokens as error:
-                token = error.args[0]
-            await _call(self._records, "write", deadline - clock.now(), RecordFile.reserve, token)
+            reply = await _call(self._locks, "write", deadline - clock.now(), locks.acquire, scope, claim, queue)
+            if not isinstance(reply, OutOfTokens):
+                return reply
+            await _call(self._records, "write", deadline - clock.now(), RecordFile.reserve, reply.token)
 
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         return await _call(self._locks, "renew", timeout, locks.renew, Scope.of(claim.name, self._permits), claim)

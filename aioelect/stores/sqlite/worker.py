@@ -83,9 +83,7 @@ class Worker(Generic[D, S]):
                 return reply
         except TimeoutError:
             problem = "the disk is slow, or a stopped process has locked the file"
-            raise StoreUnavailable(
-                f"timed out waiting for {self.database.path}: {problem}", reason="timeout"
-            ) from None
+            raise StoreUnavailable(f"timed out waiting for {self.database.path}: {problem}", reason="timeout") from None
 
     @contextmanager
     def watch(self, name: str, on_change: Callable[[S], object]) -> Iterator[None]:

@@ -8,7 +8,6 @@ import pytest
 
 from aioelect import FencedLock
 from aioelect.stores import SqliteStore
-from aioelect.stores.sqlite import diagnosis
 from support.processes import Child
 
 TIMEOUT = 30
@@ -19,12 +18,8 @@ async def severities(store: SqliteStore) -> dict[str, str]:
 
 
 @pytest.fixture(autouse=True)
-def mounts(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Replace the mount table, because mounting a network file system requires privileges."""
-    table = tmp_path_factory.mktemp("proc") / "mounts"
-    table.write_text("/dev/sda1 / ext4 rw 0 0\n")
-    monkeypatch.setattr(diagnosis, "MOUNT_TABLE", table)
-    return table
+def mounts(proc: Path) -> Path:
+    return proc / "self/mounts"
 
 
 async def test_new_file_passes_all_checks_and_is_not_created(store: SqliteStore, path: Path) -> None:
@@ -44,18 +39,20 @@ async def test_unknown_file_system_is_only_a_note(store: SqliteStore, mounts: Pa
     assert (await severities(store))["filesystem"] == "note"
 
 
-async def test_wal_mode_is_an_error_until_the_store_switches_it_off(store: SqliteStore, path: Path) -> None:
-    await store.write_record("job", "done", expected=None, timeout=TIMEOUT)
+@pytest.mark.parametrize("suffix", ["", "-locks"])
+async def test_wal_mode_is_an_error_until_the_store_switches_it_off(store: SqliteStore, suffix: str) -> None:
+    async with FencedLock(store, "stock"):
+        pass
     await store.aclose()
-    with closing(sqlite3.connect(path)) as other:
-        other.executescript("PRAGMA journal_mode = WAL; DELETE FROM records")
+    with closing(sqlite3.connect(f"{store.path}{suffix}")) as other:
+        other.executescript("PRAGMA journal_mode = WAL; PRAGMA user_version = 1")
         assert (await severities(store))["journal"] == "error"
     async with FencedLock(store, "stock"):
         assert (await severities(store))["journal"] == "ok"
 
 
 async def test_missing_directory_is_an_error(tmp_path: Path) -> None:
-    assert (await severities(SqliteStore(tmp_path / "missing/locks.db")))["permissions"] == "error"
+    assert (await severities(SqliteStore(tmp_path / "missing/locks.db")))["path"] == "error"
 
 
 @pytest.mark.full

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from aioelect import FencedLock, Lease, Semaphore
+from aioelect import FencedLock, Semaphore
 from aioelect.stores import Claim, Granted, Held, Locking, SqliteStore
+from aioelect.stores.sqlite import locks
 from support.wait import eventually
 
 TIMEOUT = 30
@@ -47,12 +48,13 @@ def new_claim(ttl: float = LONG, name: str = "stock") -> Claim:
     return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
 
 
-def commits(path: Path) -> int:
-    """Read the file change counter of SQLite's header. Closing the file drops our locks, so the store must be idle."""
-    return int.from_bytes(path.read_bytes()[24:28])
+@pytest.fixture
+def long_reservations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a reservation outlast any pause of a busy machine."""
+    monkeypatch.setattr(locks, "_RESERVATION", TIMEOUT)
 
 
-@pytest.mark.full
+@pytest.mark.usefixtures("long_reservations")
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 async def test_waiters_are_served_in_order(store: SqliteStore, path: Path, kind: str) -> None:
     served = []
@@ -75,12 +77,6 @@ async def test_waiters_are_served_in_order(store: SqliteStore, path: Path, kind:
             group.create_task(wait(identity))
             await eventually(partial(is_queued, identity), TIMEOUT)
         assert await store.waiters("a", timeout=TIMEOUT) == identities
-        # A reservation lasts 0.5 s, which a slow disk can exceed. This trigger extends each new reservation.
-        with closing(sqlite3.connect(path, timeout=TIMEOUT)) as connection:
-            connection.execute(
-                "CREATE TRIGGER extend AFTER UPDATE OF reserved ON waiters BEGIN"
-                " UPDATE waiters SET expires = expires + 30 WHERE position = NEW.position; END"
-            )
     assert served == identities
     assert await store.waiters("a", timeout=TIMEOUT) == []
 
@@ -102,16 +98,45 @@ async def test_waiter_for_a_semaphore_is_listed_for_each_of_its_permits(store: S
     assert [await store.waiters(name, timeout=TIMEOUT) for name in names] == [["waiter"], ["waiter"], ["waiter"], []]
 
 
+@pytest.mark.usefixtures("long_reservations")
 async def test_released_lock_is_reserved_for_the_first_waiter(store: SqliteStore) -> None:
     holder, first, second = new_claim(), new_claim(), new_claim()
     for claim in holder, first, second:
         await store.acquire(claim, queue=True, timeout=TIMEOUT)
     await store.release(holder, timeout=TIMEOUT)
-    with closing(sqlite3.connect(store.path)) as connection, connection:  # outlasts a slow disk
-        connection.execute("UPDATE waiters SET expires = expires + 30 WHERE reserved")
     assert isinstance(await store.acquire(new_claim(), queue=False, timeout=TIMEOUT), Held)
     assert isinstance(await store.acquire(second, queue=True, timeout=TIMEOUT), Held)
     assert isinstance(await store.acquire(first, queue=True, timeout=TIMEOUT), Granted)
+
+
+async def test_late_release_does_not_disturb_a_successor_with_the_same_waiter_id(store: SqliteStore) -> None:
+    first, other = new_claim(), new_claim()
+    successor = first._replace(owner=secrets.token_hex(16), identity="successor")
+    await store.acquire(first, queue=True, timeout=TIMEOUT)
+    await store.release(first, timeout=TIMEOUT)
+    for claim in other, successor:
+        await store.acquire(claim, queue=True, timeout=TIMEOUT)
+    assert not await store.release(first, timeout=TIMEOUT)
+    assert await store.waiters("stock", timeout=TIMEOUT) == ["successor"]
+    await store.release(other, timeout=TIMEOUT)
+    assert isinstance(await store.acquire(successor, queue=True, timeout=TIMEOUT), Granted)
+    assert not await store.release(first, timeout=TIMEOUT)
+    assert await store.renew(successor, timeout=TIMEOUT)
+
+
+async def test_late_release_does_not_extend_min_hold(store: SqliteStore) -> None:
+    await store.acquire(claim := new_claim(), queue=False, timeout=TIMEOUT)
+    assert await store.release(claim, keep=100, timeout=TIMEOUT)
+    await store.release(claim, keep=LONG, timeout=TIMEOUT)
+    holder = await store.holder("stock", timeout=TIMEOUT)
+    assert holder and holder.remaining and holder.remaining <= 100
+
+
+async def test_waiter_that_has_crashed_does_not_fail_a_single_attempt(store: SqliteStore) -> None:
+    granted = await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+    await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+    assert isinstance(granted, Granted) and await store.force_release("stock", granted.token or 0, timeout=TIMEOUT)
+    assert isinstance(await store.acquire(new_claim(), queue=False, timeout=TIMEOUT), Granted)
 
 
 async def test_crashed_waiter_is_skipped(store: SqliteStore, path: Path) -> None:
@@ -141,23 +166,25 @@ async def test_waiter_is_woken_when_min_hold_ends(store: SqliteStore, path: Path
 
 
 async def test_renewals_and_other_names_wake_no_watcher(store: SqliteStore, path: Path) -> None:
-    hints: list[float] = []
+    observer: list[float] = []
+    waiter: list[float] = []
     other = SqliteStore(path)
-    async with FencedLock(other, "stock") as term:
-        with store.watch("stock", hints.append), store.watch("stock", hints.append, waiter="a" * 16):
-            await eventually(lambda: hints, TIMEOUT)
-            await term.renew()
+    async with FencedLock(other, "stock", ttl=LONG) as term:
+        with store.watch("stock", observer.append), store.watch("stock", waiter.append, waiter="a" * 16):
+            await eventually(lambda: waiter, TIMEOUT)
             async with FencedLock(other, "orders"):
-                for _ in range(2):  # the store polls after each request
-                    await store.holder("stock", timeout=TIMEOUT)
-            assert len(hints) == 1
+                await term.renew()
+            await eventually(lambda: len(waiter) == 2, TIMEOUT)
+            assert observer == [0]
+            assert min(waiter) > LONG / 2
 
 
 async def test_permit_is_the_same_as_the_lock_with_its_number(store: SqliteStore) -> None:
-    async with FencedLock(store, "api#0"), Semaphore(store, "api", permits=2) as term, FencedLock(store, "api#01"):
+    await store.acquire(new_claim(name="api#0"), queue=False, timeout=TIMEOUT)
+    async with Semaphore(store, "api", permits=2) as term, FencedLock(store, "api"):
         assert term.permit == 1
-        assert await Lease(store, "api#1").try_acquire() is None
-        assert sorted(await store.names(timeout=TIMEOUT)) == ["api#0", "api#01", "api#1"]
+        assert isinstance(await store.acquire(new_claim(name="api#1"), queue=False, timeout=TIMEOUT), Held)
+        assert sorted(await store.names(timeout=TIMEOUT)) == ["api", "api#0", "api#1"]
 
 
 async def test_semaphore_needs_few_requests_per_term(path: Path) -> None:
@@ -176,14 +203,18 @@ async def test_semaphore_needs_few_requests_per_term(path: Path) -> None:
     assert sum(store.replies.total() for store in stores) < 5 * 180
 
 
-async def test_renewal_shares_a_commit_with_the_requests_ahead_of_it(store: SqliteStore, path: Path) -> None:
-    holder = new_claim()
-    await store.acquire(holder, queue=False, timeout=TIMEOUT)
-    before = commits(path)
-    crowd = [store.acquire(new_claim(name=str(number)), queue=False, timeout=TIMEOUT) for number in range(256)]
-    *_, renewed = await asyncio.gather(*crowd, store.renew(holder, timeout=TIMEOUT))
-    assert renewed
-    assert commits(path) - before < 64  # usually two
+async def test_renewal_overtakes_the_requests_ahead_of_it(store: SqliteStore, lock_file: Path) -> None:
+    await store.acquire(holder := new_claim(), queue=False, timeout=TIMEOUT)
+    requests = [store.acquire(new_claim(name=str(number)), queue=False, timeout=TIMEOUT) for number in range(50)]
+    finished: list[asyncio.Task[object]] = []
+    with closing(sqlite3.connect(lock_file)) as other:
+        other.execute("BEGIN EXCLUSIVE")
+        tasks = [asyncio.create_task(request) for request in (*requests, store.renew(holder, timeout=TIMEOUT))]
+        for task in tasks:
+            task.add_done_callback(finished.append)
+        await asyncio.sleep(0)  # each task sends its request
+    await asyncio.gather(*tasks)
+    assert tasks[-1] in finished[:2]
 
 
 @pytest.mark.full
