@@ -23,9 +23,9 @@ D = TypeVar("D", bound=Database)
 S = TypeVar("S")
 T = TypeVar("T")
 
-Kind = Literal["read", "write", "renew", "release", "stop"]
+Kind = Literal["read", "write", "poll", "renew", "release", "stop"]  # only a "write" creates the file
 
-_SHORTEST_POLL, _LONGEST_POLL = 0.002, 0.1
+_SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
 _IDLE_CHECK = 5.0  # the seconds between an idle thread's checks whether its event loop was closed without stopping it
 _CLOSE_TIMEOUT = 1.0
 _BUSY_PAUSE = 0.001
@@ -107,7 +107,7 @@ class Worker(Generic[D, S]):
         changed_at = clock.now()
         while watches := list(self._watches):
             with suppress(StoreError):  # the next successful poll will detect any changes
-                for watch, state in await self.call("read", partial(self._poll, watches), None):
+                for watch, state in await self.call("poll", partial(self._poll, watches), None):
                     if watch in self._watches and state != watch.state:
                         watch.state, changed_at = state, clock.now()
                         watch.on_change(state)
@@ -142,7 +142,8 @@ class Worker(Generic[D, S]):
     def _execute(self, call: _Call) -> None:
         try:
             with _fork_guards[self.database.suffix]:
-                if call.kind in ("read", "write"):  # a holder may finish its work, such as the application's migration
+                # A holder may finish its work in a file that is now rejected, for example the migration that caused it.
+                if call.kind in ("read", "write"):
                     self.database.verify()
                 with self.database.connected(create=call.kind == "write"):
                     result = call.request(self.database)
