@@ -155,6 +155,6 @@ class Worker(Generic[D, S]):
         else:
             self._complete(call.reply, call.reply.set_result, result)
 
-    def _complete(self, future: asyncio.Future[Any], setter: Callable[[T], None], value: T) -> None:
+    def _complete(self, future: asyncio.Future[Any], setter: Callable[[T], object], value: T) -> None:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(lambda: future.done() or setter(value))
