@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from aioelect import Elector, FencedLock, LeaseLost, StoreUnavailable, Term, aclose
+from aioelect import Elector, FencedLock, LeaseLost, Scheduler, StoreUnavailable, Term, aclose
 from aioelect.stores import Claim, Granted, Held
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, is_held, stopwatch
@@ -85,6 +85,20 @@ async def test_burst_does_not_hold_up_a_campaign() -> None:
     store, elapsed = SerialStore(), stopwatch()
     async with burst(store, 1000, 60), Elector(store, "a").lead():
         assert elapsed() < 1
+
+
+@virtual_time
+async def test_burst_does_not_hold_up_a_job() -> None:
+    store, elapsed, runs = SerialStore(), stopwatch(), list[float]()
+    scheduler = Scheduler(store, "shop")
+
+    @scheduler.job(1)
+    async def work() -> None:
+        runs.append(elapsed())
+
+    async with scheduler.running(), burst(store, 1000, 60):
+        await asyncio.sleep(10)
+        assert len(runs) >= 8 and store.requests["acquire"] < 1000
 
 
 @virtual_time

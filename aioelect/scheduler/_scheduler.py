@@ -6,6 +6,7 @@ from functools import partial
 from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
+from aioelect._core.admission import Priority
 from aioelect._core.names import job_lock_name
 from aioelect._core.service import Service
 from aioelect._core.settings import TokenSource
@@ -87,6 +88,7 @@ class Scheduler(JobControl, Service):
             prefix=prefix,
             tokens=tokens,
             listeners=listeners,
+            priority=Priority.JOB,
             expire_on_overrun=False,  # a job must never overlap itself, even if its thread can't be stopped
         )
         JobControl.__init__(self, settings)
