@@ -1,8 +1,8 @@
 """Turns a driver's stream of changes into notifications for watchers."""
 
-from aioelect.stores._cas.driver import Entry
+from aioelect.stores._cas.driver import Driver, Entry
 from aioelect.stores._cas.expiry import Expiry
-from aioelect.stores._cas.sessions import Sessions
+from aioelect.stores._failover import Failover
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores._watchers import Watchers
 
@@ -16,16 +16,16 @@ class Changes:
     ttl after the holder's last renewal.
     """
 
-    def __init__(self, sessions: PerLoop[Sessions], expiry: Expiry) -> None:
+    def __init__(self, failover: PerLoop[Failover[Driver]], expiry: Expiry) -> None:
         self.watchers = Watchers(self._listen, poll=_POLL)
-        self._sessions = sessions
+        self._failover = failover
         self._expiry = expiry
         self._states: dict[str, object] = {}
 
     async def _listen(self) -> None:
         self._states.clear()
-        with self._sessions.use() as sessions:
-            await sessions.follow(self.watchers.established, self._on_change)
+        with self._failover.use() as failover:
+            await failover.follow(lambda driver: driver.follow(self.watchers.established, self._on_change))
 
     def _on_change(self, entry: Entry) -> None:
         self._expiry.observe(entry)

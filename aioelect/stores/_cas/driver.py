@@ -4,10 +4,12 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Literal, NamedTuple, Protocol
 
+from aioelect.stores._failover import Client
+
 Kind = Literal["lock", "record"]
 
 
-class Lease(NamedTuple):
+class LeaseValue(NamedTuple):
     """The value of a lock that is held.
 
     Attributes:
@@ -34,7 +36,7 @@ class Lease(NamedTuple):
     metadata: str | None = None
 
 
-Value = Lease | str | None
+Value = LeaseValue | str | None
 """A lease for a held lock, a string for a record, or None for a free lock or a missing key."""
 
 
@@ -56,24 +58,13 @@ class Entry(NamedTuple):
     native: Any = None
 
     @property
-    def lease(self) -> Lease | None:
+    def lease(self) -> LeaseValue | None:
         """The lease if this key is a held lock, and otherwise None."""
-        return self.value if isinstance(self.value, Lease) else None
+        return self.value if isinstance(self.value, LeaseValue) else None
 
 
-class Driver(Protocol):
-    """Reads and writes keys on one kind of server. Each object is one session, and is used in one event loop.
-
-    A request that fails raises `StoreError`. Requests take no timeout, because the caller applies it.
-    """
-
-    @property
-    def is_connecting(self) -> bool:
-        """Whether the session is still connecting or logging in. That continues even if a request times out."""
-
-    @property
-    def is_broken(self) -> bool:
-        """Whether the session has failed, so that new requests need a new session."""
+class Driver(Client, Protocol):
+    """Reads and writes keys at one address. Requests take no timeout, because the caller applies it."""
 
     async def read(self, key: str) -> Entry:
         """Return the current version of a key. If access is denied, raise an error: don't report the key as missing."""
@@ -93,6 +84,3 @@ class Driver(Protocol):
 
         Versions may be skipped if a key changes quickly. Call `on_open` once no later change can be missed.
         """
-
-    async def aclose(self) -> None:
-        """Close the session. This must be idempotent, and return promptly even if the server doesn't respond."""

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 from aioelect._core.store import Claim
 from aioelect._util import clock
-from aioelect.stores._cas.driver import Entry, Lease
-from aioelect.stores._cas.sessions import Session
+from aioelect.stores._cas.driver import Entry, LeaseValue
+from aioelect.stores._cas.operation import Operation
 
 
 def holder_of(claim: Claim) -> str:
@@ -34,44 +34,41 @@ class Tenure:
         self._epoch = time.time() - clock.now()
         self._acquired_at: datetime | None = self._now()
 
-    async def acquire(self, session: Session) -> bool:
+    async def acquire(self, operation: Operation) -> bool:
         """Acquire the lock. Return False if another write has changed the key since it was read."""
         lease = self._entry.lease
         if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
             self.token, self._acquired_at = lease.token, lease.acquired_at
-            return await self.extend(session, self._claim.ttl)
-        if not await self._write(session, self._entry, self._claim.ttl):
+            return await self.update(operation, self._claim.ttl)
+        if not await self._write(operation, self._entry, self._claim.ttl):
             return False
         self.token = self._entry.revision
         return True
 
-    async def extend(self, session: Session, seconds: float) -> bool:
-        """Extend the lease to `seconds` from now. Return False if the lease is no longer ours."""
-        return await self._write_if_held(session, seconds)
-
-    async def release(self, session: Session) -> bool:
+    async def release(self, operation: Operation) -> bool:
         """Release the lock, and return whether the lease was still ours."""
         # If `acquire` got no reply, its write may still be in flight. Writing a newer version makes that write fail.
-        if not self._holds(self._entry) and await self._write(session, self._entry, None):
+        if not self._holds(self._entry) and await self._write(operation, self._entry, None):
             return False
-        return await self._write_if_held(session, None)
+        return await self.update(operation, None)
 
-    async def _write_if_held(self, session: Session, seconds: float | None) -> bool:
+    async def update(self, operation: Operation, seconds: float | None) -> bool:
+        """Extend the lease to `seconds` from now, or clear it if that is None. Return False if it is no longer ours."""
         entry = self._entry
         # We have already sent a write to replace this version, such as a concurrent renewal, and it may have succeeded
         # without our seeing the reply. Read the key first: on an overloaded server, a read is much cheaper than a write
         # that fails.
         if entry.revision == self._last_overwritten:
-            entry = await session.read(entry.key)
+            entry = await operation.read(entry.key)
         while self._holds(entry):
-            if await self._write(session, entry, seconds):
+            if await self._write(operation, entry, seconds):
                 return True
-            entry = await session.read(entry.key)  # the conflicting write may have been one of our own
+            entry = await operation.read(entry.key)  # the conflicting write may have been one of our own
         return False
 
-    async def _write(self, session: Session, entry: Entry, seconds: float | None) -> bool:
+    async def _write(self, operation: Operation, entry: Entry, seconds: float | None) -> bool:
         self._last_overwritten = entry.revision
-        written = await session.write(entry, None if seconds is None else self._lease(seconds))
+        written = await operation.write(entry, None if seconds is None else self._lease(seconds))
         # The replies to concurrent renewals may arrive in either order.
         if written and written.revision > self._entry.revision:
             self._entry = written
@@ -80,8 +77,8 @@ class Tenure:
     def _holds(self, entry: Entry) -> bool:
         return entry.lease is not None and entry.lease.holder == self._holder
 
-    def _lease(self, seconds: float) -> Lease:
-        return Lease(
+    def _lease(self, seconds: float) -> LeaseValue:
+        return LeaseValue(
             name=self._claim.name,
             holder=self._holder,
             duration=seconds,

@@ -2,7 +2,6 @@
 
 import json
 import ssl
-from collections.abc import Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
@@ -10,9 +9,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
-from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
-
-_CONNECTIONS = 64  # by default, a Consul agent accepts 200 connections from one address
+from aioelect.errors import StoreRejected, StoreUnavailable
 
 
 class Reply(NamedTuple):
@@ -28,18 +25,14 @@ class Reply(NamedTuple):
 
 
 class Client:
-    """A connection pool for the first reachable Consul agent.
+    """A connection pool for one Consul agent."""
 
-    Once a request has raised `StoreUnavailable`, `is_broken` is true, and the caller must create a new client.
-    """
-
-    def __init__(self, urls: Sequence[str], token: str | None, tls: ssl.SSLContext | None) -> None:
-        self.is_broken = False
-        self._urls = list(urls)
+    def __init__(self, url: str, token: str | None, tls: ssl.SSLContext | None) -> None:
+        self._url = url
         tracing = aiohttp.TraceConfig()
         tracing.on_request_headers_sent.append(_forbid_repeated_write)
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls or True, limit=_CONNECTIONS),
+            connector=aiohttp.TCPConnector(ssl=tls or True),
             timeout=aiohttp.ClientTimeout(),
             headers={"X-Consul-Token": token} if token else None,
             trace_configs=[tracing],
@@ -47,30 +40,20 @@ class Client:
 
     async def request(self, method: str, path: str, body: object = None) -> Reply:
         """Send a request to the API. `path` is relative to /v1, and includes the query string."""
+        url = f"{self._url}/v1/{path}"
         try:
-            return await self._request(method, path, body)
-        except StoreUnavailable:
-            self.is_broken = True  # the next client will try another agent first
-            raise
+            # Following a redirect could send the token to another host.
+            async with self._session.request(method, url, json=body, allow_redirects=False) as reply:
+                return _parse(reply.status, reply.headers.get("X-Consul-Index"), await reply.read())
+        except aiohttp.ClientConnectorCertificateError as error:
+            message = f"can't verify Consul's certificate ({error.certificate_error}): check the host name and tls="
+            raise StoreRejected(message, reason="tls") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise StoreUnavailable(f"no connection to Consul: {error}", reason="connection") from None
 
     async def aclose(self) -> None:
         """Close all connections."""
         await self._session.close()
-
-    async def _request(self, method: str, path: str, body: object) -> Reply:
-        while not self._session.closed:
-            url = self._urls[0]
-            try:
-                # Following a redirect could send the token to another host.
-                async with self._session.request(method, f"{url}/v1/{path}", json=body, allow_redirects=False) as reply:
-                    return _parse(reply.status, reply.headers.get("X-Consul-Index"), await reply.read())
-            except aiohttp.ClientConnectorError as error:  # nothing was sent, so it is safe to try another agent
-                if self._urls == [url]:
-                    raise _from_exception(error) from None
-                self._urls = [other for other in self._urls if other != url] or [url]
-            except (aiohttp.ClientError, OSError) as error:
-                raise _from_exception(error) from None
-        raise StoreUnavailable("no connection to Consul: the store was closed", reason="connection")
 
 
 async def _forbid_repeated_write(
@@ -104,10 +87,3 @@ def _parse(status: int, index: str | None, data: bytes) -> Reply:
         raise StoreRejected("the value is too large for Consul: shorten the metadata or the record")
     message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL points to Consul's API"
     raise StoreRejected(message, reason="configuration")
-
-
-def _from_exception(error: Exception) -> StoreError:
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        message = f"can't verify Consul's certificate ({error.certificate_error}): check the host name and tls="
-        return StoreRejected(message, reason="tls")
-    return StoreUnavailable(f"no connection to Consul: {error}", reason="connection")

@@ -10,7 +10,7 @@ from lightkube.models.coordination_v1 import LeaseSpec
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources import coordination_v1
 
-from aioelect.stores._cas.driver import Entry, Kind, Lease, Value
+from aioelect.stores._cas.driver import Entry, Kind, LeaseValue, Value
 
 _PART = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _VALID = re.compile(rf"{_PART}(\.{_PART})*")
@@ -39,7 +39,7 @@ def decode(resource: coordination_v1.Lease) -> Entry:
     holder = spec.holderIdentity
     if not holder:
         return Entry(key, revision, ours.get("record"), native=resource)
-    lease = Lease(
+    lease = LeaseValue(
         name=ours.get("name", key),
         holder=holder,
         duration=spec.leaseDurationSeconds or _DEFAULT_DURATION,

@@ -2,12 +2,14 @@
 
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal, cast
 
 from lightkube import AsyncClient
 
 from aioelect._core.store import Finding
 from aioelect._util import validation
+from aioelect.stores._cas.driver import Driver
 from aioelect.stores._cas.store import CasStore
 from aioelect.stores.kubernetes.driver import KubernetesDriver
 from aioelect.stores.kubernetes.lease import lease_name
@@ -27,7 +29,7 @@ class KubernetesStore(CasStore):
 
     The store follows the rules of client-go's `leaderelection` package, so it can share a Lease with a Go program. Use
     it for a small number of long-lived names, because each name leaves a Lease behind, and each renewal is a write to
-    the cluster's etcd. The ttl must be at least 1 s.
+    the cluster's etcd. The ttl must be between 1 s and 24 hours.
 
     The account needs the verbs `get`, `create`, `update` and `watch` on Leases. To list the locks, it also needs the
     verb `list`.
@@ -40,7 +42,7 @@ class KubernetesStore(CasStore):
         namespace: the namespace of the Leases. Default: the namespace of the pod, or of the kubeconfig's context.
 
     Raises:
-        ConfigurationError: If an argument is invalid. Missing credentials raise `StoreRejected` at the first request.
+        ConfigurationError: an argument is invalid. Missing credentials raise `StoreRejected` at the first request.
 
     Examples:
         >>> from aioelect.stores import KubernetesStore
@@ -58,23 +60,30 @@ class KubernetesStore(CasStore):
             raise validation.invalid_argument(
                 "namespace", namespace, "at most 63 lowercase letters, digits and hyphens"
             )
-        super().__init__("Kubernetes", (), lambda _: KubernetesDriver(client, namespace), lease_name)
+        # The client knows the address of the API server.
+        super().__init__("Kubernetes", [""], lambda _: KubernetesDriver(client, namespace), lease_name)
 
     async def diagnose(self, *, timeout: float) -> Sequence[Finding]:
         """Check which verbs the account may use on the Leases of the namespace, as `kubectl auth can-i` does."""
         findings = []
         for verb, (severity, consequence) in _VERBS.items():
-            async with self._session(timeout) as session:
-                driver = cast("KubernetesDriver", session.driver)
-                allowed = await driver.is_allowed(verb)
+            with self._operation(timeout) as operation:
+                namespace, allowed = await operation.failover.request(partial(_check_verb, verb), operation.deadline)
             if allowed is None:
                 return [Finding("note", "rbac", "can't check the Role: the account may not query its own permissions")]
             if not allowed:
-                message = f"the account may not {verb} all Leases in the namespace {driver.namespace!r}"
+                message = f"the account may not {verb} all Leases in the namespace {namespace!r}"
                 advice = f"{consequence} Add the verb {verb!r} on leases in coordination.k8s.io to the account's Role."
                 findings.append(Finding(severity, "rbac", message, advice))
         return findings or [Finding("ok", "rbac", "the account has all the verbs that the store uses")]
 
     def check_ttl(self, ttl: float) -> None:
+        """Raise ConfigurationError unless the ttl is between one second and 24 hours."""
+        super().check_ttl(ttl)
         if ttl < 1:
             raise validation.invalid_argument("ttl", ttl, "at least 1 s, since a Lease's duration is in whole seconds")
+
+
+async def _check_verb(verb: str, driver: Driver) -> tuple[str, bool | None]:
+    kubernetes = cast("KubernetesDriver", driver)
+    return kubernetes.namespace, await kubernetes.is_allowed(verb)

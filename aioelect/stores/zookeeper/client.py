@@ -6,7 +6,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -18,7 +18,7 @@ from kazoo.security import make_digest_acl
 
 from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 
-_CONNECT_TIMEOUT = 10.0  # per server; kazoo divides the session timeout by the number of servers
+_CONNECT_TIMEOUT = 10.0
 _SESSION_TIMEOUT = 30.0
 _CLOSE_TIMEOUT = 0.5
 # Each request wakes kazoo's thread by writing to a socket pair. Too many pending requests would fill the socket's
@@ -31,25 +31,24 @@ _SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001 - unregister
 
 
 class Client:
-    """Connects to the first reachable server. The client never reconnects, so it must be replaced after any failure.
+    """Connects to one server. The client never reconnects, so it must be replaced after any failure.
 
     Attributes:
         connected: set once the connection attempts are over, whether or not one has succeeded.
         broken: a future that is completed when the session has ended.
     """
 
-    def __init__(self, hosts: Sequence[str], login: tuple[str, str] | None, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, host: str, login: tuple[str, str] | None, tls: ssl.SSLContext | None) -> None:
         self._loop = asyncio.get_running_loop()
         self.connected = asyncio.Event()
         self.broken: asyncio.Future[None] = self._loop.create_future()
         self._closed: asyncio.Future[None] = self._loop.create_future()
         self._closing = threading.Event()
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
-        self._handler = _Handler(tls, on_all_servers_failed=lambda: self.call_soon(self._break))
+        self._handler = _Handler(tls, on_failure=lambda: self.call_soon(self._break))
         self._kazoo = KazooClient(
-            ",".join(hosts),
-            randomize_hosts=False,
-            timeout=max(_SESSION_TIMEOUT, _CONNECT_TIMEOUT * len(hosts)),
+            host,
+            timeout=_SESSION_TIMEOUT,
             handler=self._handler,
             connection_retry=KazooRetry(max_tries=-1, sleep_func=self._handler.sleep_func),
             auth_data={("digest", ":".join(login))} if login else None,
@@ -132,11 +131,11 @@ def translate(error: exceptions.KazooException, path: str) -> StoreError:
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
     """Opens kazoo's sockets, because kazoo accepts no `SSLContext` and doesn't report why a connection has failed."""
 
-    def __init__(self, tls: ssl.SSLContext | None, on_all_servers_failed: Callable[[], None]) -> None:
+    def __init__(self, tls: ssl.SSLContext | None, on_failure: Callable[[], None]) -> None:
         super().__init__()
         self.error: OSError | None = None
         self._tls = tls
-        self._on_all_servers_failed = on_all_servers_failed
+        self._on_failure = on_failure
         self._socket: socket.socket | None = None
         self._aborted = False
 
@@ -154,9 +153,9 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
         return self._socket
 
     def sleep_func(self, seconds: float) -> None:
-        """Report the failure and stop connecting. kazoo calls this method after it has tried every server."""
+        """Report the failure and stop connecting. kazoo calls this after it has tried each IP address of the host."""
         self._aborted = True
-        self._on_all_servers_failed()
+        self._on_failure()
         time.sleep(seconds)
 
     def select(self, readers: list[socket.socket], *args: object) -> Any:

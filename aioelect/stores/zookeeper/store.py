@@ -1,26 +1,24 @@
 """`ZooKeeperStore`: each lock and each record is a persistent node."""
 
-import re
 import ssl
 from collections.abc import Sequence
 
 from aioelect._util import validation
 from aioelect.errors import ConfigurationError
+from aioelect.stores._addresses import check_login, check_tls, match_address
 from aioelect.stores._cas.layout import Layout
 from aioelect.stores._cas.store import CasStore
 from aioelect.stores.zookeeper.client import Client
 from aioelect.stores.zookeeper.driver import ZooKeeperDriver
-
-_HOST = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(:\d{1,5})?")
 
 
 class ZooKeeperStore(CasStore):
     """Stores locks and records in ZooKeeper, where they survive a failover. Needs the extra `zookeeper`.
 
     The store uses the algorithm of client-go's `leaderelection` package, which is based on conditional writes. Locks
-    don't depend on ZooKeeper sessions, so any ttl works, but the store can't share a lock with the lock recipes of
-    Curator or kazoo. Use it for a small number of long-lived names, because each name leaves a node behind. Waiters are
-    served in no particular order.
+    don't depend on ZooKeeper sessions, so the store can't share a lock with the lock recipes of Curator or kazoo. Use
+    it for a small number of long-lived names, because each name leaves a node behind. Waiters are served in no
+    particular order.
 
     Args:
         hosts: the servers, as a list of "HOST[:PORT]" or as a comma-separated string. The default port is 2181.
@@ -30,7 +28,7 @@ class ZooKeeperStore(CasStore):
         prefix: all nodes are below "/PREFIX".
 
     Raises:
-        ConfigurationError: If an argument is invalid.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> from aioelect.stores import ZooKeeperStore
@@ -48,27 +46,21 @@ class ZooKeeperStore(CasStore):
         prefix: str = "aioelect",
     ) -> None:
         servers = hosts.split(",") if isinstance(hosts, str) else list(hosts)
-        if not servers or not all(map(_is_host, servers)):
+        if not servers or not all(map(match_address, servers)):
             # The message doesn't quote the argument, since it may contain a password.
             message = "hosts: expected addresses like 'host:2181'; pass user=, password= and prefix= separately"
             raise ConfigurationError(message, reason="hosts")
-        if (user is None) != (password is None):
-            raise ConfigurationError("pass both user and password, or neither", reason="user")
+        login = check_login(user, password)
         if user is not None and ":" in validation.text("user", user):
             raise ConfigurationError("user: expected a name without a colon; pass password= separately", reason="user")
-        if not isinstance(tls, ssl.SSLContext | None):
-            raise validation.invalid_argument("tls", tls, "an ssl.SSLContext, such as ssl.create_default_context()")
-        login = None if user is None or password is None else (user, password)
+        check_tls(tls)
         layout = Layout(prefix)
-        super().__init__(
-            "ZooKeeper", servers, lambda hosts: ZooKeeperDriver(Client(hosts, login, tls), layout), layout.key
-        )
+
+        def connect(host: str) -> ZooKeeperDriver:
+            return ZooKeeperDriver(Client(host, login, tls), layout)
+
+        super().__init__("ZooKeeper", servers, connect, layout.key, concurrency=128)  # requests share one connection
         self._description = f"{','.join(servers)} prefix={prefix!r}"
 
     def __repr__(self) -> str:
         return f"<ZooKeeperStore {self._description}>"
-
-
-def _is_host(host: str) -> bool:
-    found = _HOST.fullmatch(host)
-    return found is not None and int((found[2] or ":1")[1:]) < 2**16
