@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import Iterator
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import pytest
@@ -123,6 +123,23 @@ async def test_unverified_certificate_is_rejected(consul: Consul) -> None:
     async with aclosing(from_url(f"consuls://127.0.0.1:{consul.members[0].tls_port}")) as store:
         with pytest.raises(StoreRejected, match="certificate"):
             await FencedLock(store, "a").acquire()
+
+
+async def test_six_busy_workers_on_one_host_keep_their_locks_while_consul_pauses(consul: Consul, name: str) -> None:
+    """Consul accepts 200 connections from one address."""
+    async with AsyncExitStack() as stack:
+        workers = [await stack.enter_async_context(aclosing(ConsulStore(consul.urls, prefix=name))) for _ in range(6)]
+        locks = [FencedLock(workers[number % 6], str(number)) for number in range(600)]
+        terms = await asyncio.gather(*(lock.acquire() for lock in locks))
+        stack.push_async_callback(lambda: asyncio.gather(*(term.release() for term in terms)))
+        await eventually(lambda: min(term.remaining() for term in terms) < 7.5, timeout=20)  # A renewal is almost due.
+        consul.members[0].pause()
+        try:
+            await asyncio.sleep(3.5)
+        finally:
+            consul.members[0].resume()
+        await asyncio.sleep(4.5)  # The first deadlines pass.
+        assert sum(not term.is_valid for term in terms) == 0
 
 
 def test_store_works_in_successive_event_loops(consul: Consul, name: str) -> None:

@@ -74,13 +74,13 @@ async def test_closing_does_not_wait_for_an_unresponsive_server(zookeeper: ZooKe
 
 async def test_slow_handshake_outlasts_the_timeouts_of_requests(zookeeper: ZooKeeper) -> None:
     async with Proxy(zookeeper, raw=True) as proxy, aclosing(ZooKeeperStore(f"127.0.0.1:{proxy.port}")) as store:
-        handshake = proxy.reply().hold()
-        for _ in range(3):
+        handshake = proxy.reply(times=None).hold()
+        for _ in range(4):
             with pytest.raises(StoreUnavailable):
                 await store.holder("a", timeout=0.1)
         handshake.release()
         assert await store.holder("a", timeout=10) is None
-        assert proxy.accepted == 1
+        assert proxy.accepted == 2  # the first connection, and one spare
 
 
 async def test_lock_survives_the_deletion_of_its_marker(zookeeper: ZooKeeper, name: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
+from itertools import permutations
 
 import pytest
 
@@ -74,11 +75,24 @@ async def test_lock_is_kept_when_its_server_freezes(ensemble: Ensemble, new_stor
         assert term.is_valid
 
 
-async def test_new_store_skips_a_frozen_server(ensemble: Ensemble, new_store: NewStore) -> None:
+async def test_single_attempt_of_a_new_process_skips_a_frozen_server(ensemble: Ensemble, new_store: NewStore) -> None:
     frozen, healthy = followers(ensemble)
     frozen.pause()
-    async with FencedLock(new_store(frozen, healthy), "a", wait=8):
-        pass
+    async with FencedLock(new_store(frozen, healthy), "a", wait=0) as term:
+        holder = await new_store(frozen, healthy).holder("a", timeout=5)
+        assert holder and holder.token == term.token
+
+
+async def test_locks_are_kept_when_the_leader_freezes(ensemble: Ensemble, new_store: NewStore) -> None:
+    """The locks have the default ttl, are at different points of their cycles, and list the servers in all orders."""
+    leader, terms = ensemble.leader, []
+    async with AsyncExitStack() as stack:
+        for number, members in enumerate(2 * list(permutations(ensemble.members))):
+            terms.append(await stack.enter_async_context(FencedLock(new_store(*members), str(number))))
+            await asyncio.sleep(0.4)
+        leader.pause()
+        await asyncio.sleep(12)  # Any lock that is still valid after 0.8 ttl has been renewed without the old leader.
+        assert all(term.is_valid for term in terms)
 
 
 async def test_holders_never_overlap_while_the_leader_is_killed(ensemble: Ensemble, new_store: NewStore) -> None:
