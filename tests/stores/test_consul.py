@@ -13,6 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from aioelect import ConfigurationError, FencedLock, StoreRejected, StoreUnavailable
 from aioelect.stores import ConsulStore, from_url
 from support.consul import Consul
+from support.proxy import Proxy
 from support.wait import eventually
 
 
@@ -128,7 +129,9 @@ async def test_unverified_certificate_is_rejected(consul: Consul) -> None:
 async def test_six_busy_workers_on_one_host_keep_their_locks_while_consul_pauses(consul: Consul, name: str) -> None:
     """Consul accepts 200 connections from one address."""
     async with AsyncExitStack() as stack:
-        workers = [await stack.enter_async_context(aclosing(ConsulStore(consul.urls, prefix=name))) for _ in range(6)]
+        proxy = await stack.enter_async_context(Proxy(consul, raw=True))
+        url = f"http://127.0.0.1:{proxy.port}"
+        workers = [await stack.enter_async_context(aclosing(ConsulStore(url, prefix=name))) for _ in range(6)]
         locks = [FencedLock(workers[number % 6], str(number)) for number in range(600)]
         terms = await asyncio.gather(*(lock.acquire() for lock in locks))
         stack.push_async_callback(lambda: asyncio.gather(*(term.release() for term in terms)))
@@ -140,6 +143,7 @@ async def test_six_busy_workers_on_one_host_keep_their_locks_while_consul_pauses
             consul.members[0].resume()
         await asyncio.sleep(4.5)  # The first deadlines pass.
         assert sum(not term.is_valid for term in terms) == 0
+        assert proxy.accepted < 200
 
 
 def test_store_works_in_successive_event_loops(consul: Consul, name: str) -> None:

@@ -10,6 +10,7 @@ from lightkube import AsyncClient
 from aioelect._core.store import Finding
 from aioelect._util import validation
 from aioelect.stores._cas.driver import Driver
+from aioelect.stores._cas.operation import Operation
 from aioelect.stores._cas.store import CasStore
 from aioelect.stores.kubernetes.driver import KubernetesDriver
 from aioelect.stores.kubernetes.lease import lease_name
@@ -67,8 +68,7 @@ class KubernetesStore(CasStore):
         """Check which verbs the account may use on the Leases of the namespace, as `kubectl auth can-i` does."""
         findings = []
         for verb, (severity, consequence) in _VERBS.items():
-            with self._operation(timeout) as operation:
-                namespace, allowed = await operation.failover.request(partial(_check_verb, verb), operation.deadline)
+            namespace, allowed = await Operation(self._failover, timeout).request(partial(_check_verb, verb))
             if allowed is None:
                 return [Finding("note", "rbac", "can't check the Role: the account may not query its own permissions")]
             if not allowed:
