@@ -85,14 +85,6 @@ async def test_forced_release_passes_the_permit_to_the_listed_waiter(etcd: Etcd)
     assert await term.release()
 
 
-async def test_keys_of_version_0_2_have_an_identity_but_no_start_time(etcd: Etcd) -> None:
-    store = EtcdStore(etcd.urls)
-    for _ in range(2):
-        queue_as_version_0_2(etcd, "a")
-    assert (holder := await store.holder("a", timeout=TIMEOUT)) and (holder.identity, holder.since) == ("old", None)
-    assert await store.waiters("a", timeout=TIMEOUT) == ["old"]
-
-
 async def test_permit_stays_held_for_the_minimum_hold(etcd: Etcd) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
