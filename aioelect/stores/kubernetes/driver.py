@@ -22,6 +22,8 @@ _LOGIN_TIMEOUT = 60.0
 class KubernetesDriver:
     """A `Driver` for the Leases of one namespace."""
 
+    is_connecting = False
+
     def __init__(self, source: AsyncClient | Callable[[], AsyncClient], namespace: str | None) -> None:
         self.is_broken = False
         self._client = source if isinstance(source, AsyncClient) else _configure(source)
@@ -33,7 +35,7 @@ class KubernetesDriver:
         self._login = spawn(self._log_in()) if user and user.exec else None
 
     @property
-    def is_connecting(self) -> bool:
+    def is_logging_in(self) -> bool:
         return self._login is not None and not self._login.done()
 
     @property

@@ -39,6 +39,8 @@ class _Version(NamedTuple):
 class ZooKeeperDriver:
     """A `Driver` for the nodes below one prefix."""
 
+    is_logging_in = False
+
     def __init__(self, client: Client, layout: Layout) -> None:
         self._client = client
         self._layout = layout

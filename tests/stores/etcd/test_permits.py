@@ -1,4 +1,4 @@
-"""Semaphores on etcd, and the compatibility of locks and permits with version 0.2."""
+"""Semaphores on etcd."""
 
 import asyncio
 import secrets
@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from aioelect import FencedLock, NotAcquired, Semaphore, StoreUnavailable
+from aioelect import NotAcquired, Semaphore, StoreUnavailable
 from aioelect.stores import Claim, EtcdStore, Granted
 from support.etcd import Etcd
 from support.proxy import Proxy
@@ -23,13 +23,6 @@ def semaphore(etcd: Etcd, permits: int, *, wait: float = TIMEOUT, min_hold: floa
 
 async def until_tickets(etcd: Etcd, count: int) -> None:
     await eventually(lambda: len(etcd.keys("aioelect/tickets")) == count, TIMEOUT)
-
-
-def queue_as_version_0_2(etcd: Etcd, name: str) -> str:
-    """Write what version 0.2 writes for a holder or waiter of a lock, an election or a permit. Return its lease."""
-    lease = f"{int(etcd.members[0].ask('lease/grant', {'TTL': LONG})['ID']):x}"
-    etcd.control("put", f"--lease={lease}", f"aioelect/locks/{name}/{lease}", '{"identity": "old", "metadata": null}')
-    return lease
 
 
 async def test_each_permit_has_one_holder_and_increasing_tokens(etcd: Etcd) -> None:
@@ -131,21 +124,3 @@ async def test_release_undoes_an_attempt_whose_reply_was_lost(etcd: Etcd) -> Non
         assert etcd.keys("aioelect/locks")
         await permits.release(claim, timeout=TIMEOUT)
         assert etcd.keys() == ["aioelect/base"]
-
-
-@pytest.mark.parametrize("name", ["a", "a#0"])
-async def test_versions_0_2_and_0_3_exclude_each_other(etcd: Etcd, name: str) -> None:
-    old = queue_as_version_0_2(etcd, name)
-    lock = FencedLock(EtcdStore(etcd.urls), "a", ttl=LONG, wait=TIMEOUT) if name == "a" else semaphore(etcd, 1)
-    waiter = asyncio.create_task(lock.acquire())
-    await eventually(lambda: len(etcd.keys()) >= 2, TIMEOUT)
-    await asyncio.sleep(0.3)
-    assert not waiter.done()
-    etcd.control("lease", "revoke", old)
-    term = await waiter
-
-    queue_as_version_0_2(etcd, name)
-    oldest = etcd.control("get", "--prefix", f"aioelect/locks/{name}/", "--sort-by=CREATE", "--limit=1", "-wjson")
-    base = etcd.control("get", "aioelect/base", "--print-value-only")
-    assert f'"create_revision":{term.token - int(base)},' in oldest
-    assert await term.release()

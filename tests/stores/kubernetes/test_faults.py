@@ -140,10 +140,10 @@ async def test_dead_connections_fail_at_most_one_attempt(new_store: NewStore, pr
 async def test_exec_plugin_may_take_longer_than_a_request_timeout(
     kubernetes: Kubernetes, tmp_path: Path, expired: bool
 ) -> None:
-    reply, later = tmp_path / "reply", tmp_path / "later"
+    reply, later, runs = tmp_path / "reply", tmp_path / "later", tmp_path / "runs"
     reply.write_text(json.dumps({"status": {"token": "expired" if expired else kubernetes.token}}))
     later.write_text(json.dumps({"status": {"token": kubernetes.token}}))
-    script = f"sleep 1.5; cat {reply}; cp {later} {reply}"
+    script = f"echo >> {runs}; sleep 1.5; cat {reply}; cp {later} {reply}"
     plugin = {"apiVersion": "client.authentication.k8s.io/v1beta1", "command": "sh", "args": ["-c", script]}
     config = kubernetes.server.write_kubeconfig(kubernetes.server.url, kubernetes.namespace, {"exec": plugin})
     store = KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(config)))
@@ -155,6 +155,7 @@ async def test_exec_plugin_may_take_longer_than_a_request_timeout(
 
     async with aclosing(store):
         await eventually(answers, timeout=40)
+    assert expired or runs.read_text() == "\n"  # no second client was opened while the plugin ran
 
 
 async def test_work_is_cancelled_when_the_server_freezes(kubernetes: Kubernetes, new_store: NewStore) -> None:
