@@ -25,7 +25,7 @@ class SqliteGuard:
             The table is created on first use.
 
     Raises:
-        ConfigurationError: if an argument is invalid.
+        ConfigurationError: an argument is invalid.
 
     Examples:
         >>> def restock(connection: sqlite3.Connection, term: TermLike) -> None:
@@ -62,7 +62,7 @@ class SqliteGuard:
             The number of updated rows, which is 0 if the row does not exist.
 
         Raises:
-            StaleToken: if the row has a higher token.
+            StaleToken: the row has a higher token.
         """
         token = token_of(term)
         with nullcontext() if self._connection.in_transaction else self._begin():
@@ -87,10 +87,10 @@ class SqliteGuard:
                 also the permit number. It cannot be combined with `more_terms`.
 
         Raises:
-            StaleToken: if a newer holder of any of the locks has already written. This is checked before the block.
-            LeaseLost, NotHeld: if one of the terms has ended. This is checked before the block and before the commit.
-            ConfigurationError: if an argument is invalid.
-            UsageError: if the connection is already in a transaction.
+            StaleToken: a newer holder of any of the locks has already written. This is checked before the block.
+            LeaseLost, NotHeld: one of the terms has ended. This is checked before the block and before the commit.
+            ConfigurationError: an argument is invalid.
+            UsageError: the connection is already in a transaction.
         """
         fence = Fence(self._table, [term, *more_terms], resource)
         with self._begin():
@@ -103,7 +103,7 @@ class SqliteGuard:
         """Check and store a token, without writing any other data. This implements `Gate`.
 
         Raises:
-            StaleToken: if a higher token has already been accepted for the resource.
+            StaleToken: a higher token has already been accepted for the resource.
         """
         with self.transaction(token, resource=resource):
             pass

@@ -200,7 +200,7 @@ def suspend(duration: Duration) -> None:
     Event loop timers do not advance during the suspend, but deadlines and ttls do.
 
     Raises:
-        ConfigurationError: if the running event loop is not a `VirtualLoop`.
+        ConfigurationError: the running event loop is not a `VirtualLoop`.
 
     Examples:
         >>> @virtual_time

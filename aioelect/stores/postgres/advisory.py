@@ -11,10 +11,10 @@ from functools import partial
 
 import asyncpg
 
-from aioelect._core import timing
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import ConfigurationError, StoreRejected
+from aioelect.stores._limits import reject_long_ttl
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.diagnosis import diagnose_advisory_locks
@@ -90,9 +90,7 @@ class AdvisoryStore:
         return _POOL_SIZE
 
     def check_ttl(self, ttl: float) -> None:
-        if ttl > timing.MAX_TTL:
-            expected = "at most 24 hours, since an advisory lock ends with its process: use PostgresStore"
-            raise validation.invalid_argument("ttl", ttl, expected)
+        reject_long_ttl(ttl, "advisory locks")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
         if claim.metadata not in (None, "{}"):

@@ -9,12 +9,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
-from aioelect._core import timing
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder, Locking
 from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
 from aioelect.errors import StoreUnavailable
+from aioelect.stores._limits import reject_long_ttl
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores.sqlite import diagnosis, locks
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
@@ -112,8 +112,7 @@ class SqliteStore(_SqliteLocking):
 
     def check_ttl(self, ttl: float) -> None:
         """Raise ConfigurationError if the ttl is longer than 24 hours."""
-        if ttl > timing.MAX_TTL:
-            raise validation.invalid_argument("ttl", ttl, "at most 24 hours on SQLite, where a reboot may end a lock")
+        reject_long_ttl(ttl, "SQLite")
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         scope = Scope.of(name)
