@@ -11,5 +11,5 @@ def test_ttl_of_more_than_a_day_is_rejected_with_the_alternatives(url: str) -> N
     store = from_url(url)
     assert isinstance(store, LimitedStore)
     store.check_ttl(86400)
-    with pytest.raises(ConfigurationError, match=r"ttl=86401.*24 hours.*Redis, PostgreSQL"):
+    with pytest.raises(ConfigurationError, match=r"ttl=86401.*24 hours.*RedisStore, PostgresStore"):
         store.check_ttl(86401)
