@@ -396,3 +396,17 @@ async def test_forked_child_that_exits_a_redis_py_block_leaves_the_lock_to_its_p
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7 and lock.owned()
     """
     await run(server, script)
+
+
+async def test_child_that_is_forked_inside_a_block_waits_for_its_own_release(server: Server) -> None:
+    script = """
+        from aioelect.testing import Faults
+        with FencedLock(url, "parent"):
+            if (child := os.fork()) == 0:
+                with FencedLock(faults := Faults(url), "stock", ttl=600):
+                    faults.delay(0.05)
+                os._exit(0)
+            os.waitpid(child, 0)
+    """
+    await run(server, script)
+    assert not is_held(server, "stock")

@@ -2,7 +2,8 @@
 
 import asyncio
 
-from aioelect.stores._per_loop import PerLoop, on_loop_shutdown
+from aioelect._util.tasks import on_loop_shutdown
+from aioelect.stores.base import PerLoop
 from support.wait import eventually
 
 
