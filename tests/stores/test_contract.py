@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from unittest import SkipTest
 
 import pytest
 
@@ -127,6 +128,10 @@ class TestContract(StoreContract):
     def make_store(self) -> Store:
         return self.factory()
 
+    @pytest.mark.full
+    def test_repeated_acquire_resets_the_ttl(self) -> None:
+        super().test_repeated_acquire_resets_the_ttl()
+
 
 class ReleasesAnyLock(MemoryStore):
     holders: dict[str, Claim]
@@ -153,6 +158,13 @@ class IsNotIdempotent(MemoryStore):
         return await super().acquire(claim, queue=queue, timeout=timeout)
 
 
+class DoesNotResetTheTtl(MemoryStore):
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        holder = await self.holder(claim.name, timeout=timeout)
+        ttl = holder.remaining if holder and holder.remaining else claim.ttl
+        return await super().acquire(claim._replace(ttl=ttl), queue=queue, timeout=timeout)
+
+
 class IgnoresExpected(MemoryStore):
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
         current = await self.read_record(name, timeout=timeout)
@@ -170,6 +182,7 @@ class IgnoresCase(MemoryStore):
         (ReleasesAnyLock, StoreContract.test_only_the_holder_can_renew_or_release_a_lock),
         (RepeatsTokens, StoreContract.test_waiters_are_woken_never_overlap_and_get_rising_tokens),
         (IsNotIdempotent, StoreContract.test_acquire_is_safe_to_repeat),
+        pytest.param(DoesNotResetTheTtl, StoreContract.test_repeated_acquire_resets_the_ttl, marks=pytest.mark.full),
         (IgnoresExpected, StoreContract.test_record_is_written_only_if_it_has_the_expected_value),
         (IgnoresCase, StoreContract.test_similar_and_long_names_are_independent),
     ],
@@ -183,6 +196,15 @@ def test_contract_fails_for_a_typical_mistake(faulty: NewStore, test: Callable[[
 
     with pytest.raises(AssertionError):
         test(Contract())
+
+
+def test_skipped_test_names_the_missing_method() -> None:
+    class Contract(StoreContract):
+        def make_store(self) -> Store:
+            return MemoryStore()
+
+    with pytest.raises(SkipTest, match=r"DiagnosingStore: it lacks diagnose$"):
+        Contract().test_diagnosis_finds_no_error_and_leaves_locks_alone()
 
 
 UNDER_UNITTEST = """
