@@ -98,7 +98,7 @@ async def test_acquisition_is_retried_after_a_deadlock_with_another_insert(url: 
         cursor.execute("UPDATE turns SET count = 1")  # InnoDB rolls back the transaction that has changed fewer rows
         acquiring = asyncio.create_task(FencedLock(MysqlStore(url), "a", listeners=[events.append]).acquire())
         await eventually(lambda: is_running(url, "UPDATE turns"))
-        cursor.execute("INSERT INTO aioelect_locks VALUES ('a', NULL, NULL, 0, 0, 0, 0, '', NULL)")
+        cursor.execute("INSERT INTO aioelect_locks VALUES ('a', NULL, NULL, 0, 0, 0, 0, 0, 0, '', NULL)")
     assert await (await acquiring).release()
     assert any(isinstance(event, RequestFailed) and "Deadlock" in str(event.error) for event in events)
 
@@ -114,6 +114,20 @@ async def test_locked_row_fails_only_its_own_request(url: str) -> None:
             a, b, c = await asyncio.gather(*(request(each, timeout=TIMEOUT) for each in claims), return_exceptions=True)
             assert a is c is True
             assert isinstance(b, StoreUnavailable) and b.reason == "locked"
+
+
+@pytest.mark.full
+async def test_renewal_does_not_wait_for_the_locked_rows_of_other_locks(url: str) -> None:
+    store, claims = MysqlStore(url), [new_claim(str(number)) for number in range(20)]
+    await asyncio.gather(*(take(store, claim) for claim in claims))
+    with connect(url) as other, other.cursor() as cursor:
+        other.begin()
+        for claim in claims[:-1]:
+            cursor.execute("SELECT * FROM aioelect_locks WHERE name = %s FOR UPDATE", [claim.name])
+        *blocked, unrelated = [asyncio.create_task(store.renew(claim, timeout=TIMEOUT)) for claim in claims]
+        assert await unrelated
+        assert not blocked[-1].done()
+    await asyncio.gather(*blocked, return_exceptions=True)
 
 
 async def test_idle_connection_outlasts_a_short_wait_timeout(proxied: str, url: str, proxy: Proxy) -> None:
@@ -214,13 +228,45 @@ async def test_released_lock_is_reserved_for_its_waiter_until_that_leaves(url: s
     assert reserved == Held(1.0) and isinstance(free, Granted)
 
 
-async def test_dead_waiter_does_not_block_the_lock(url: str) -> None:
+@pytest.mark.parametrize("is_reserved", [False, True])
+async def test_longest_waiter_gets_the_lock_although_another_asks_first(url: str, is_reserved: bool) -> None:
+    store, holder, longest, fastest = MysqlStore(url), new_claim(), new_claim(), new_claim()
+    await take(store, holder)
+    with store.watch("a", lambda _: None, waiter=longest.waiter):
+        await asyncio.sleep(0.7)  # its head start
+        steps = [store.acquire(longest, queue=True, timeout=TIMEOUT), store.release(holder, timeout=TIMEOUT)]
+        *_, refused, granted = await asyncio.gather(
+            store.acquire(fastest, queue=True, timeout=TIMEOUT),
+            *(reversed(steps) if is_reserved else steps),
+            store.acquire(fastest, queue=True, timeout=TIMEOUT),
+            store.acquire(longest, queue=True, timeout=TIMEOUT),
+        )
+    assert isinstance(refused, Held) and isinstance(granted, Granted)
+
+
+async def test_reservation_is_longer_for_a_distant_waiter(proxied: str, url: str, proxy: Proxy) -> None:
+    near, distant, holder, waiter = MysqlStore(url), MysqlStore(proxied), new_claim(), new_claim()
+    await take(near, holder)
+    await distant.names(timeout=TIMEOUT)
+    proxy.reply(times=None).delay(0.2)
+    hints = list[float]()
+    with distant.watch("a", hints.append, waiter=waiter.waiter):
+        await eventually(lambda: len(hints) >= 2)  # the second comes from a poll
+        await distant.acquire(waiter, queue=True, timeout=TIMEOUT)
+    _, reserved = await asyncio.gather(
+        near.release(holder, timeout=TIMEOUT), near.acquire(new_claim(), queue=False, timeout=TIMEOUT)
+    )
+    assert isinstance(reserved, Held) and reserved.remaining > 1.5
+
+
+async def test_dead_waiter_delays_only_one_acquisition(url: str) -> None:
     store, holder = MysqlStore(url), new_claim()
     await take(store, holder)
     await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
     await store.release(holder, timeout=TIMEOUT)
-    async with FencedLock(store, "a", ttl=LONG, wait=TIMEOUT):
-        pass
+    for wait in TIMEOUT, 0:
+        async with FencedLock(store, "a", ttl=LONG, wait=wait):
+            pass
 
 
 async def test_cancelled_acquisition_is_undone_after_it_has_arrived(proxied: str, url: str, proxy: Proxy) -> None:
