@@ -1,8 +1,8 @@
 """Sends requests for Lease objects, and translates their errors."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from http import HTTPStatus
 
 import httpx2
@@ -47,7 +47,7 @@ class KubernetesDriver:
         """Ask Kubernetes whether the account may use `verb` on all Leases. Return None if asking is forbidden."""
         leases = ResourceAttributes(group="coordination.k8s.io", resource="leases", namespace=self.namespace, verb=verb)
         review = authorization_v1.SelfSubjectAccessReview(spec=SelfSubjectAccessReviewSpec(resourceAttributes=leases))
-        async with self._request("check access to"):
+        with await self._request("check access to"):
             try:
                 status = (await self._client.create(review)).status
             except ApiError as error:
@@ -57,7 +57,7 @@ class KubernetesDriver:
         return status.allowed if status else None
 
     async def read(self, key: str) -> Entry:
-        async with self._request("get"):
+        with await self._request("get"):
             try:
                 return decode(await self._client.get(coordination_v1.Lease, key, namespace=self._namespace))
             except ApiError as error:
@@ -67,7 +67,7 @@ class KubernetesDriver:
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
         resource = encode(entry, value, self._namespace)
-        async with self._request("update" if entry.revision else "create"):
+        with await self._request("update" if entry.revision else "create"):
             try:
                 if entry.revision:
                     return decode(await self._client.replace(resource))
@@ -78,13 +78,13 @@ class KubernetesDriver:
                 raise
 
     async def read_locks(self) -> list[Entry]:
-        async with self._request("list"):
+        with await self._request("list"):
             return [
                 decode(lease) async for lease in self._client.list(coordination_v1.Lease, namespace=self._namespace)
             ]
 
     async def follow(self, on_open: Callable[[], None], on_change: Callable[[Entry], None]) -> None:
-        async with self._request("watch"):
+        with await self._request("watch"):
             # The watch isn't open yet, but no change can be missed, because it begins by sending all existing Leases.
             on_open()
             # Never resume a watch from a resource version. After the error "410 Gone", even the current version of a
@@ -107,10 +107,13 @@ class KubernetesDriver:
             async with asyncio.timeout(_LOGIN_TIMEOUT):
                 await self._client.get(coordination_v1.Lease, "aioelect-login", namespace=self._namespace)
 
-    @asynccontextmanager
-    async def _request(self, verb: str) -> AsyncIterator[None]:
+    async def _request(self, verb: str) -> AbstractContextManager[None]:
         if self._login and not self._login.done():
             await asyncio.wait({self._login})
+        return self._translating(verb)
+
+    @contextmanager
+    def _translating(self, verb: str) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - lightkube doesn't wrap the errors of its dependencies
