@@ -1,6 +1,6 @@
 """Celery tasks under locks: one per order, one that skips if it is already running, and a chain under one lock.
 
-    pip install celery
+    pip install "celery[redis]"
     celery -A celery_app worker --concurrency 4   # in this folder
     python celery_app.py                          # sends the tasks
 
@@ -24,6 +24,8 @@ redis = Redis.from_url(URL)
 indexing = blocking.Lease(URL, "example:index", ttl=300)
 
 
+# Celery's default retry delay is 180 s. The name function receives all of the task's arguments, including `self` with
+# `bind=True`.
 @app.task(name="pay", autoretry_for=[NotAcquired], default_retry_delay=0.1, max_retries=None)
 @blocking.FencedLock(URL, lambda order_id, amount: f"example:order:{order_id}", wait=0)  # noqa: ARG005
 def pay(order_id: int, amount: int) -> None:
