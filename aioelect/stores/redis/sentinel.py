@@ -84,6 +84,7 @@ class SentinelRouter(Router):
         if self._master not in (None, master):
             self.pipeline(self._master).close()  # pending replies from the old master must not be trusted
         self._master = self._service.last_master = master
+        self._keep_subscription_on([master])
 
     async def _ask(self, client: Redis) -> Address:
         sentinel = copy.copy(self._service.sentinel)

@@ -1,6 +1,7 @@
 """Redis Cluster: routing, slot migration and failover."""
 
 import asyncio
+import random
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -15,7 +16,7 @@ from aioelect import (
 )
 from aioelect.stores import RedisStore
 from support.proxy import Proxy
-from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, take
+from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, subscribed, take
 from support.servers import Server
 from support.topologies import Cluster
 from support.wait import eventually
@@ -92,6 +93,24 @@ async def test_lock_is_renewed_on_the_new_master_after_a_failover(
         return False
 
     await eventually(renewed, 40)
+
+
+async def test_subscription_leaves_a_frozen_master(
+    cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, ports = cluster.masters[0], {cluster.masters[0].port, cluster.replica.port}
+    monkeypatch.setattr(random, "choice", lambda masters: next(at for at in masters if at[1] in ports))
+    store = RedisStore(cluster.client())
+    with store.watch(name, lambda _: None):
+        await subscribed(old, name)
+        old.pause()
+
+        async def has_moved() -> bool:
+            with suppress(StoreUnavailable):
+                await store.names(timeout=1)  # refreshes the slot map
+            return bool(cluster.replica.call("PUBSUB", "CHANNELS"))
+
+        await eventually(has_moved, TIMEOUT)
 
 
 async def test_nodes_are_remembered_after_the_connections_close(cluster: Cluster, name: str) -> None:

@@ -42,6 +42,16 @@ async def test_holder_and_waiter_follow_a_failover(sentinel: SentinelGroup, name
     await (await waiter).release()
 
 
+async def test_subscription_leaves_a_frozen_master(sentinel: SentinelGroup, name: str) -> None:
+    store = RedisStore(sentinel.client())
+    with store.watch(name, lambda _: None):
+        await subscribed(sentinel.master, name)
+        sentinel.master.pause()
+        new = await sentinel.promoted(40)
+        await store.holder(name, timeout=TIMEOUT)
+        await subscribed(new, name)
+
+
 async def test_old_master_that_keeps_running_is_no_longer_used(sentinel: SentinelGroup, name: str) -> None:
     store = RedisStore(sentinel.client())
     claim = await take(store, name)
