@@ -61,7 +61,7 @@ async def _check_publish(connections: Connections, prefix: str, timeout: float) 
         (reply,) = await connections.execute(channel, ("PUBLISH", channel, ""), timeout=timeout)
         checked(reply, channel)
     except StoreError:
-        advice = f"Waiters have to poll, which is slower. Grant &{prefix}:* +publish +subscribe +unsubscribe."
+        advice = f"Waiters notice a release late. Grant &{prefix}:* +publish +subscribe +unsubscribe."
         return Finding("warning", "permissions", "this user can't publish notifications", advice)
     return Finding("ok", "permissions", "this user may use the keys and channels")
 
