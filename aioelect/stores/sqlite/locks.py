@@ -21,6 +21,7 @@ from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 
 _NO_PERMIT = -1
 _RESERVATION = 0.5  # the seconds for which a free lock is kept for the first waiter, which may have crashed
+_GROUP_SIZE, _GROUP_DELAY = 4, 0.1  # in waiters and in seconds; see `Scope.delay`
 _HELD = "name = :name AND low BETWEEN :low AND :high AND waiter = '' AND expires > :now"
 _QUEUED = "name = :name AND low = :low AND high = :high AND waiter = :waiter"
 
@@ -61,29 +62,36 @@ class Scope(NamedTuple):
     def free(self, rows: list[Row]) -> int:
         return self.high - self.low + 1 - len(self.holders(rows))
 
-    def ahead(self, rows: list[Row], waiter: str | None) -> list[Row]:
+    def ahead(self, rows: list[Row], waiter: str) -> list[Row]:
         queue = (row for row in rows if row.waiter and (row.low, row.high) == (self.low, self.high))
         return list(takewhile(lambda row: row.waiter != waiter, queue))
 
     def delay(self, rows: list[Row], waiter: str) -> float:
-        """Return the seconds until the waiter should send its next request, unless the rows change."""
-        served_first = self.ahead(rows, waiter)[: self.free(rows)]
-        if sum(row.reserved for row in served_first) < self.free(rows):
-            return 0.0  # the request will either acquire a free permit, or reserve it for a waiter ahead
-        return max(0.0, min(row.expires for row in self.holders(rows) + served_first) - clock.now())
+        """Return the seconds until the waiter should send its next request, unless the rows change.
+
+        A waiter asks at once only if a permit is free for it. Otherwise, it asks when a holder expires, or when a
+        waiter ahead should have taken its permit. That is rarely necessary, and one request is then enough, so only the
+        first few waiters ask on time. Each further group asks a little later, in case all those ahead have crashed.
+        """
+        ahead, free, now = self.ahead(rows, waiter), self.free(rows), clock.now()
+        if len(ahead) < free:
+            return 0.0
+        times = [row.expires - now for row in self.holders(rows)]
+        times += [min(row.expires - now, _RESERVATION) for row in ahead[:free]]
+        return max(0.0, min(times)) + (len(ahead) - free) // _GROUP_SIZE * _GROUP_DELAY
 
 
 def read_rows(file: LockFile, names: Sequence[str]) -> list[list[Row]]:
     """Return the unexpired rows of each name, in the order of their arrival."""
     query = """
-        SELECT json_group_array(json((
-            SELECT json_group_array(json_array(
-                token, low, high, waiter, owner, identity, metadata, since, reserved, expires + :offset
-            )) FROM claims WHERE name = names.value AND expires > :now
-        ))) FROM json_each(:names) AS names
+        SELECT json_group_array(json_array(
+            names.key, token, low, high, waiter, owner, identity, metadata, since, reserved, expires + :offset
+        )) FROM json_each(:names) AS names CROSS JOIN claims ON name = names.value AND expires > :now
     """
-    found = file.read(query, names=json.dumps(names), now=file.now(), offset=file.clock_offset)
-    return [sorted(map(Row._make, rows)) for rows in found]
+    found: list[list[Row]] = [[] for _ in names]
+    for index, *row in sorted(file.read(query, names=json.dumps(names), now=file.now(), offset=file.clock_offset)):
+        found[index].append(Row._make(row))
+    return found
 
 
 def names(file: LockFile) -> list[str]:
@@ -109,10 +117,10 @@ def acquire(file: LockFile, scope: Scope, claim: Claim, queue: bool) -> Granted 
         if isinstance(token, OutOfTokens):
             return token
     else:
-        _reserve(file, ahead[:free])
+        if not all(row.reserved for row in ahead[:free]):
+            _reserve(file, scope)
         if queue:
             _enqueue(file, scope, claim)
-        (rows,) = read_rows(file, [scope.name])
         return Held(scope.delay(rows, claim.waiter), holders[0].identity if holders else None)
     if any(row.waiter == claim.waiter for row in rows):
         file.write(f"DELETE FROM claims WHERE {_QUEUED}", **scope._asdict(), waiter=claim.waiter)
@@ -135,9 +143,7 @@ def release(file: LockFile, scope: Scope, claim: Claim, again: bool, keep: float
         return True
     if not again:  # A late retry must not remove a successor with the same waiter ID, so the owner is compared too.
         file.write(f"DELETE FROM claims WHERE {_QUEUED} AND owner = :owner", **parameters)
-    (rows,) = read_rows(file, [scope.name])
-    freed = not keep and any(row.owner == claim.owner for row in scope.holders(rows))
-    _reserve(file, scope.ahead(rows, None)[: scope.free(rows) + freed])
+    _reserve(file, scope, leaving="" if keep else claim.owner)
     return file.write(statement, **parameters).rowcount > 0  # last, so that a repetition still finds the lock
 
 
@@ -158,8 +164,13 @@ def _enqueue(file: LockFile, scope: Scope, claim: Claim) -> None:
     file.write(statement, **claim._asdict() | scope._asdict(), now=file.now())
 
 
-def _reserve(file: LockFile, waiters: list[Row]) -> None:
-    statement = "UPDATE claims SET reserved = 1, expires = :expires WHERE token = :token"
-    for row in waiters:
-        if not row.reserved:
-            file.write(statement, token=row.token, expires=file.now() + _RESERVATION)
+def _reserve(file: LockFile, scope: Scope, leaving: str = "") -> None:
+    """Reserve each free permit for one of the first waiters. The permit of the owner `leaving` counts as free."""
+    statement = f"""
+        UPDATE claims SET reserved = 1, expires = :now + :duration WHERE NOT reserved AND token IN (
+            SELECT token FROM claims
+            WHERE name = :name AND low = :low AND high = :high AND waiter != '' AND expires > :now ORDER BY token
+            LIMIT :high - :low + 1 - (SELECT count(*) FROM claims WHERE {_HELD} AND owner IS NOT :leaving)
+        )
+    """
+    file.write(statement, **scope._asdict(), leaving=leaving, duration=_RESERVATION, now=file.now())

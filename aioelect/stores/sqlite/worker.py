@@ -26,6 +26,7 @@ T = TypeVar("T")
 Kind = Literal["read", "write", "poll", "renew", "release", "stop"]  # only a "write" creates the file
 
 _SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
+_PAUSE_PER_WATCH = 0.0001  # a poll rereads every watched name after any change, so large polls must be rarer
 _IDLE_CHECK = 5.0  # the seconds between an idle thread's checks whether its event loop was closed without stopping it
 _CLOSE_TIMEOUT = 1.0
 _BUSY_PAUSE = 0.001
@@ -112,14 +113,16 @@ class Worker(Generic[D, S]):
                         watch.state, changed_at = state, clock.now()
                         watch.on_change(state)
             # Polls are most frequent after a change, because another often follows.
-            await self._next_poll.sleep(min(max((clock.now() - changed_at) / 10, _SHORTEST_POLL), _LONGEST_POLL))
+            pause = max((clock.now() - changed_at) / 10, _SHORTEST_POLL, len(watches) * _PAUSE_PER_WATCH)
+            await self._next_poll.sleep(min(pause, _LONGEST_POLL))
 
     def _poll(self, watches: list[_Watch], database: D) -> list[tuple[_Watch, S]]:
         if (polled := (database.version(), watches)) == self._polled:
             return []
-        states = self._read_states(database, [watch.name for watch in watches])
+        names = list({watch.name for watch in watches})
+        states = dict(zip(names, self._read_states(database, names), strict=True))
         self._polled = polled
-        return list(zip(watches, states, strict=True))
+        return [(watch, states[watch.name]) for watch in watches]
 
     def _send(self, kind: Kind, request: Callable[[D], T], reply: asyncio.Future[T]) -> asyncio.Future[T]:
         self._inbox.put(_Call({"renew": 0, "stop": 2}.get(kind, 1), next(self._sequence), kind, request, reply))

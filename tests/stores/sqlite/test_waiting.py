@@ -3,8 +3,9 @@
 import asyncio
 import secrets
 import sqlite3
+import time
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -46,6 +47,20 @@ class CountingStore(SqliteStore):
 
 def new_claim(ttl: float = LONG, name: str = "stock") -> Claim:
     return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names whose rows have been read by stores that are created afterwards."""
+    reads: list[str] = []
+    read_rows = locks.read_rows
+
+    def counted(file: Any, names: list[str]) -> object:
+        reads.extend(names)
+        return read_rows(file, names)
+
+    monkeypatch.setattr(locks, "read_rows", counted)
+    return reads
 
 
 @pytest.fixture
@@ -201,6 +216,65 @@ async def test_semaphore_needs_few_requests_per_term(path: Path) -> None:
 
     await asyncio.gather(*map(work, stores * 20))
     assert sum(store.replies.total() for store in stores) < 5 * 180
+
+
+async def test_refusal_reads_the_rows_once(store: SqliteStore, reads: list[str]) -> None:
+    await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
+    reads.clear()
+    assert isinstance(await store.acquire(new_claim(), queue=True, timeout=TIMEOUT), Held)
+    assert reads == ["stock"]
+
+
+async def test_release_does_not_read_the_rows(store: SqliteStore, reads: list[str]) -> None:
+    for claim in (holder := new_claim()), new_claim():
+        await store.acquire(claim, queue=True, timeout=TIMEOUT)
+    reads.clear()
+    assert await store.release(holder, timeout=TIMEOUT)
+    assert reads == []
+
+
+async def test_poll_reads_a_name_once_for_all_its_watchers(path: Path, reads: list[str]) -> None:
+    store, hints = SqliteStore(path), list[float]()
+    with store.watch("stock", hints.append), store.watch("stock", hints.append):
+        await eventually(lambda: len(hints) == 2, TIMEOUT)
+    assert reads == ["stock"]
+
+
+async def test_many_watched_names_are_polled_less_often(path: Path, reads: list[str]) -> None:
+    store = SqliteStore(path)
+    await store.acquire(claim := new_claim(name="0"), queue=False, timeout=TIMEOUT)
+    with ExitStack() as stack:
+        for number in range(1000):
+            stack.enter_context(store.watch(str(number), lambda _: None))
+        began = time.monotonic()
+        while reads.count("1") < 4:
+            await store.renew(claim, timeout=TIMEOUT)
+        assert time.monotonic() - began > 0.19  # the first pause is cut short, because the watches are new
+
+
+async def test_free_permit_wakes_only_the_first_waiter_at_once(store: SqliteStore) -> None:
+    semaphore, claims = store.any_permit(2), [new_claim() for _ in range(22)]
+    granted, *_ = [await semaphore.acquire(claim, queue=True, timeout=TIMEOUT) for claim in claims]
+    assert isinstance(granted, Granted) and await store.force_release("stock#0", granted.token or 0, timeout=TIMEOUT)
+    hints: list[list[float]] = [[] for _ in claims[2:]]
+    with ExitStack() as stack:
+        for claim, received in zip(claims[2:], hints, strict=True):
+            stack.enter_context(semaphore.watch("stock", received.append, waiter=claim.waiter))
+        await eventually(lambda: all(hints), TIMEOUT)
+    first, second, *_, last = (received[0] for received in hints)
+    assert first == 0 < second < last - 0.2 < 1  # the others check in turn whether those ahead have crashed
+
+
+async def test_many_crashed_waiters_of_a_semaphore_are_skipped(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "_RESERVATION", 0.01)
+    waiting, semaphore = CountingStore(path), store.any_permit(2)
+    granted, *_ = [await semaphore.acquire(new_claim(), queue=True, timeout=TIMEOUT) for _ in range(9)]
+    acquiring = asyncio.create_task(Semaphore(waiting, "stock", permits=2, ttl=LONG).acquire())
+    await eventually(waiting.replies.total, TIMEOUT)
+    assert isinstance(granted, Granted) and await store.force_release("stock#0", granted.token or 0, timeout=TIMEOUT)
+    await (await asyncio.wait_for(acquiring, TIMEOUT)).release()
 
 
 async def test_renewal_overtakes_the_requests_ahead_of_it(store: SqliteStore, lock_file: Path) -> None:
