@@ -25,6 +25,7 @@ from aioelect.scheduler._worker import Queue, Worker
 T = TypeVar("T")
 
 _READERS = 32  # few enough that thousands of jobs don't queue in front of the application's locks
+_RETRIERS = 16  # further readers, for the workers whose last read failed
 _BATCH = 200  # how many jobs are handled before other tasks may run
 _CHECK_INDEX_EVERY = 86400.0
 _CHECK_INDEX_WITHIN = 1.0  # after a record was found missing; many records may follow
@@ -48,8 +49,9 @@ class Instance:
         self._jobs = jobs
         self._started_at = utc_now()
         self._workers: dict[str, Worker] = {}
-        self._queue = Queue()
-        pollers = [Poller(Retry(settings, "record", persistent=True, reached=True)) for _ in range(2 + _READERS)]
+        self._queue, self._retries = Queue(), Queue()
+        count = 2 + _READERS + _RETRIERS
+        pollers = [Poller(Retry(settings, "record", persistent=True, reached=True)) for _ in range(count)]
         self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
         self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
@@ -60,7 +62,7 @@ class Instance:
         if worker := self._workers.get(job.name):
             worker.replace_job(job)
         else:
-            self._add_worker(job, utc_now())
+            self._add_worker(job, utc_now()).refresh(promptly=job.immediately)
             self._indexer.wake()
 
     async def remove(self, name: str) -> None:
@@ -98,8 +100,8 @@ class Instance:
         membership, tasks = spawn(self._peers.membership.run()), self._shared.tasks
         tasks.spawn(self._indexer.run(self._update_index))
         tasks.spawn(self._sweeper.run(self._sweep))
-        for reader in self._readers:
-            tasks.spawn(reader.run(self._serve_next))
+        for number, reader in enumerate(self._readers):
+            tasks.spawn(reader.run(partial(self._serve_next, self._queue if number < _READERS else self._retries)))
         try:
             await join(membership, on_cancel=self.abort)
         finally:
@@ -112,15 +114,15 @@ class Instance:
         async for worker in _in_batches(self._workers.values()):
             worker.close()
 
-    def _add_worker(self, job: Job, since: datetime) -> None:
+    def _add_worker(self, job: Job, since: datetime) -> Worker:
         # If a job's record is missing, the store may have lost its data, so the index is checked too.
         on_missing = partial(self._indexer.wake, _CHECK_INDEX_WITHIN)
         view = View(job, self._settings, self._records, self._peers.me, on_missing)
-        worker = self._workers[job.name] = Worker(view, self._shared, self._queue, since)
-        worker.refresh()
+        worker = self._workers[job.name] = Worker(view, self._shared, self._queue, self._retries, since)
+        return worker
 
-    async def _serve_next(self) -> float:
-        *_, worker = await self._queue.get()
+    async def _serve_next(self, queue: Queue) -> float:
+        *_, worker = await queue.get()
         await self._peers.wait_until_member()
         await worker.sync()
         return 0.0
@@ -133,7 +135,7 @@ class Instance:
             if worker := self._workers.get(name):
                 (worker.refresh if read_all else worker.follow_roster)()
             elif job := self._jobs.get(name):
-                self._add_worker(job, self._started_at)
+                self._add_worker(job, self._started_at).refresh()
         return math.inf
 
     def _on_vacancies(self, jobs: Collection[str] | None) -> None:

@@ -40,7 +40,8 @@ class Scheduler(JobControl, Service):
         state: any object, such as your connection pools. Jobs receive it as `run.state`.
         middleware: functions that take the `Run` and return a plain (not async) context manager. These are entered
             around each attempt, in the attempt's own task or thread, with the first one outermost. An exception that
-            they raise or suppress counts as if the job had done so.
+            they raise or suppress counts as if the job had done so. For a plain function that returns a coroutine,
+            such as a lambda, they are entered twice: around the call, and around the coroutine.
         concurrency: the maximum number of concurrent runs on this instance. Further runs wait for their turn.
         ttl: the approximate time within which the jobs of a crashed instance resume on other instances. It doesn't
             limit how long a run may take.

@@ -111,3 +111,13 @@ async def test_remove_returns_if_the_record_was_lost_during_the_run() -> None:
         await asyncio.sleep(102)
         store.flush()
         await asyncio.wait_for(scheduler.remove("work"), 10)
+
+
+@from_midnight
+async def test_restoring_a_record_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with shop.instance().running():
+        await asyncio.sleep(150)
+        store.flush()
+        await asyncio.sleep(60)
+    assert caplog.text.count("the store has lost data") == 1
