@@ -55,7 +55,8 @@ class Instance:
         self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
         self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
-        self._shared = Shared(self._peers, asyncio.Semaphore(concurrency), state, middleware)
+        retries = asyncio.Semaphore(min(_RETRIERS, math.ceil(concurrency / 2)))
+        self._shared = Shared(self._peers, asyncio.Semaphore(concurrency), retries, state, middleware)
 
     def put(self, job: Job) -> None:
         """Add or replace a job."""
