@@ -29,7 +29,8 @@ scheduler.job(0.5, name="stuck")(asyncio.Event().wait)
 async def main():
     async with scheduler.running(), Elector(store, "leader", ttl=600) as elector, FencedLock(store, "ledger"):
         await scheduler.pause("paused")
-        await store.lose(await elector.wait_elected())
+        await store.lose(term := await elector.wait_elected())
+        await term.release()
         await elector.wait_elected()
         emit(event="up", port=start_http_server(0, "127.0.0.1")[0].server_port)
         await asyncio.Event().wait()
