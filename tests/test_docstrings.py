@@ -12,7 +12,8 @@ import pytest
 import aioelect
 from support.servers import Server
 
-MODULES = [importlib.import_module(found.name) for found in pkgutil.walk_packages(aioelect.__path__, "aioelect.")]
+NAMES = [found.name for found in pkgutil.walk_packages(aioelect.__path__, "aioelect.")]
+MODULES = [importlib.import_module(name) for name in NAMES if "_pyinstaller" not in name]  # that needs PyInstaller
 DOCSTRINGS = [found for module in MODULES for found in doctest.DocTestFinder().find(module) if found.examples]
 
 

@@ -140,6 +140,7 @@ async def test_handshake_takes_one_round_trip(proxy: Proxy) -> None:
     assert await reading is None
 
 
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction' is deprecated")  # redis-py calls it
 async def test_connect_function_of_the_client_is_called(server: Server) -> None:
     connections = list[Connection]()
 
