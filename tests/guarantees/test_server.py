@@ -119,6 +119,7 @@ async def test_redis_evicts_locks_when_its_memory_is_full(own_server: Server, co
     own_server.call("CONFIG", "SET", "maxmemory", int(own_server.info("memory")["used_memory"]) + 2**20)
     for number in range(1000):
         own_server.call("SET", number, "x" * 10_000, "EX", 3600)
+    own_server.call("CONFIG", "SET", "maxmemory", 0)  # otherwise the next lock may be evicted too
     async with Lease(connect(own_server, client_name="rival"), "stock") as newer:
         assert older.is_valid
         assert_fenced(older.token, newer.token)
