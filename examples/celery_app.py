@@ -52,7 +52,7 @@ def index() -> str:
 @app.task(name="import_page")
 def import_page(page: int, token: str | None = None) -> None:
     """Import a page, and queue the next. The first task acquires the lock, and the last one releases it."""
-    lock = Lock(redis, "example:import", timeout=300, renew=False)
+    lock = Lock(redis, "example:import", timeout=300)
     if token:
         lock.local.token = token.encode()
         lock.reacquire()

@@ -28,12 +28,19 @@ class Retry:
 
     `StoreRejected` usually means a wrong configuration, so it is not retried. The exception is a long-running caller
     (`persistent`) for which an earlier request has succeeded (`reached`). Its configuration was correct then, so the
-    cause is a change on the server that may be reverted.
+    cause is a change on the server that may be reverted. Other errors are retried until the request has been failing
+    for `give_up_after` seconds.
     """
 
-    __slots__ = ("_persistent", "_reached", "_request", "_settings", "error", "failing_since", "failures")
-
-    def __init__(self, settings: Settings, request: RequestType, *, persistent: bool = False, reached: bool = False):
+    def __init__(
+        self,
+        settings: Settings,
+        request: RequestType,
+        *,
+        persistent: bool = False,
+        reached: bool = False,
+        give_up_after: float = math.inf,
+    ) -> None:
         self.error: StoreError | None = None  # the error of the last request
         self.failures = 0  # consecutive failures
         self.failing_since = math.inf
@@ -41,6 +48,7 @@ class Retry:
         self._request = request
         self._persistent = persistent
         self._reached = reached
+        self._give_up_after = give_up_after
 
     def succeeded(self) -> None:
         """Record a successful request."""
@@ -59,4 +67,7 @@ class Retry:
         self.failures += 1
         self.failing_since = min(self.failing_since, clock.now())
         settings.emit(RequestFailed(settings.name, settings.kind, self._request, error, self.failures))
-        return timing.backoff(settings.ttl, self.failures)
+        time_left = self.failing_since + self._give_up_after - clock.now()
+        if time_left <= 0:
+            raise error
+        return min(timing.backoff(settings.ttl, self.failures), time_left)

@@ -49,6 +49,29 @@ def send(**_):
         increment.delay()
 """
 
+FAILING_TASK = """
+import gc, os
+import redis
+from celery import Celery, signals
+from aioelect.blocking.redispy import Lock
+
+app = Celery(broker=os.environ["URL"])
+app.conf.worker_proc_alive_timeout = 60
+client = redis.Redis.from_url(os.environ["URL"])
+
+@app.task
+def fail():
+    gc.disable()  # an idle worker doesn't collect either
+    lock = client.lock("stock", timeout=2, lock_class=Lock)
+    lock.acquire()
+    client.set("owned", int(lock.owned()))
+    raise KeyError
+
+@signals.worker_ready.connect
+def send(**_):
+    fail.delay()
+"""
+
 WSGI = """
 import os
 from aioelect.blocking import Elector
@@ -125,6 +148,17 @@ def test_celery_tasks_that_use_django_exclude_each_other(server: Server, tmp_pat
         finally:
             os.killpg(worker.pid, signal.SIGKILL)
     assert server.call("GET", "count") == b"20"
+
+
+def test_redis_py_lock_of_a_failed_task_expires_on_a_prefork_worker(server: Server, tmp_path: Path) -> None:
+    (tmp_path / "tasks.py").write_text(FAILING_TASK)
+    command = "-m celery -A tasks worker -P prefork -c 1 --without-mingle --without-gossip"
+    with spawn([sys.executable, *command.split()], cwd=tmp_path, env={**os.environ, "URL": server.url}) as worker:
+        try:
+            eventually_sync(lambda: server.call("GET", "owned") == b"1", 90)
+            eventually_sync(lambda: not server.call("EXISTS", "stock"), 30)
+        finally:
+            os.killpg(worker.pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("start", ["at import", "in the hook"])

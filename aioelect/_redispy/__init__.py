@@ -1,0 +1,1 @@
+"""What the async and the blocking replacement for redis-py's Lock have in common."""

@@ -1,0 +1,141 @@
+"""`Adapter`: acquires and extends a redis-py lock by means of the core."""
+
+import dataclasses
+import math
+from contextlib import suppress
+from typing import NoReturn
+
+from redis.asyncio import Redis, RedisCluster
+from redis.asyncio.lock import Lock as AsyncLock
+from redis.lock import Lock as SyncLock
+
+from aioelect._arguments import make_settings
+from aioelect._core import timing
+from aioelect._core.acquire import acquire
+from aioelect._core.retry import Retry
+from aioelect._core.term import LockTerm
+from aioelect._redispy.blocks import Block, Blocks, Hold
+from aioelect._redispy.errors import translating
+from aioelect._util import validation
+from aioelect.errors import AioelectError, ConfigurationError, LeaseLost, NotHeld, UsageError
+from aioelect.stores.redis import store_for
+from aioelect.stores.redis.redispy import RedisPyStore
+
+# redis-py's `acquire()` raises in an outage. Without a `blocking_timeout`, ours does so after this many seconds.
+_MAX_OUTAGE = 3.0
+
+
+class Adapter:
+    """Translates between the arguments of one redis-py lock object and those of aioelect's locks.
+
+    Args:
+        redis: an async client of the lock's server.
+    """
+
+    def __init__(self, lock: AsyncLock | SyncLock, redis: Redis | RedisCluster, *, renew: bool) -> None:
+        _check_client(lock.redis)
+        self._redis = redis
+        self._renew_blocks = renew
+        self._lock_name = lock.name
+        self._local = lock.local  # the latest hold is kept beside redis-py's token, so `thread_local` applies to both
+        self._connections = store_for(redis, "aioelect").connections
+        defaults = make_settings(redis, "any", "lock", ttl=_ttl(lock.timeout), auto_renew=False)
+        # The name is not validated, because any key is a valid name here.
+        self._settings = dataclasses.replace(defaults, name=self._encode(lock.name).decode())
+        self.blocks = Blocks((self._connections, self._settings.name))
+
+    @property
+    def latest(self) -> Hold | None:
+        """The acquisition to which redis-py's token belongs, or belonged until it was released."""
+        return getattr(self._local, "hold", None)
+
+    def remember(self, hold: Hold) -> None:
+        """Store an acquisition where redis-py's methods find it."""
+        self._local.hold, self._local.token = hold, hold.value
+
+    def end_block(self, block: Block, hold: Hold) -> None:
+        """Forget a block, and its token unless a later acquisition has replaced that."""
+        self.blocks.close(block)
+        if getattr(self._local, "token", None) == hold.value:  # redis-py sets it only in the creating thread
+            self._local.token = None
+
+    def term(self) -> LockTerm:
+        """Return the term of the current block, or else of the latest acquisition."""
+        block = self.blocks.current()
+        if hold := (block and block.hold) or self.latest:
+            return hold.term
+        raise NotHeld(f"{self._settings.name!r} hasn't been acquired yet", name=self._settings.name)
+
+    def wait(self, lock: AsyncLock | SyncLock, caller: object, blocking: bool | None, timeout: float | None) -> float:
+        """Return how long to wait, given the arguments of redis-py's `acquire()` and the lock's defaults."""
+        if not (lock.blocking if blocking is None else blocking):
+            return 0.0
+        if (wait := lock.blocking_timeout if timeout is None else timeout) is not None:
+            return wait
+        if self.blocks.would_wait_forever(caller):
+            name = self._settings.name
+            raise UsageError(f"this task or thread already holds {name!r}, which is not reentrant", name=name)
+        return math.inf
+
+    async def acquire(
+        self, timeout: float | None, wait: float, sleep: float, token: str | bytes | None, block: Block | None
+    ) -> Hold:
+        """Acquire the lock, on behalf of `block` if there is one. Raise `LockHeld` if it has another holder."""
+        # Each acquisition has its own store, so that it asks Redis instead of queueing behind a holder in this process.
+        # As in redis-py, that holder's key may have expired, or another client may have released it.
+        store = RedisPyStore(self._connections, sleep, None if token is None else self._encode(token))
+        renew = not timeout or (block is not None and self._renew_blocks)
+        settings = dataclasses.replace(self._settings, store=store, ttl=_ttl(timeout), auto_renew=renew)
+        retry = Retry(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
+        with translating(self._lock_name):
+            term = await acquire(settings, None if wait == math.inf else wait, retry)
+        hold = Hold(term, store.value(term.claim), renew)
+        if block and renew:
+            term.enter_block(block.caller)
+        else:
+            term.untrack()
+        if block:
+            self.blocks.open(block, hold)
+        return hold
+
+    async def prepare_extension(self, hold: Hold | None, seconds: float, replace_ttl: bool) -> tuple[float, bool]:
+        """Adjust the term to a call of `extend()`, and return the arguments with which that may change the key.
+
+        The key must never expire while the term is valid. A call that could make it expire early is therefore ignored
+        if the lock is renewed automatically, and ends the term otherwise.
+        """
+        if hold and hold.term.is_valid:
+            if seconds < (hold.term.claim.ttl if replace_ttl else 0):
+                if hold.is_renewed:
+                    return 0, False
+                hold.term.abandon()
+            elif replace_ttl and seconds == hold.term.claim.ttl:
+                with suppress(AioelectError):  # redis-py's own request follows, and reports the problem
+                    await hold.term.renew()
+        return seconds, replace_ttl
+
+    def raise_not_owned(self) -> NoReturn:
+        """Raise the error for a release that came too late."""
+        name = self._settings.name
+        with translating(self._lock_name):
+            raise LeaseLost(f"Cannot release {name!r}: it is no longer owned", name=name, reason="taken")
+
+    def _encode(self, value: str | bytes | memoryview) -> bytes:
+        """Encode a value as redis-py does. Like redis-py, this also accepts numbers."""
+        return bytes(self._redis.get_encoder().encode(value))  # type: ignore[no-untyped-call,unused-ignore]
+
+
+def _ttl(timeout: float | None) -> float:
+    return validation.seconds("timeout", timeout or 15.0, minimum=0.1, maximum=timing.MAX_LEASE_TTL)
+
+
+def _check_client(client: object) -> None:
+    """Reject a client that may rewrite keys, because our own connections would bypass that."""
+    # Instrumentation replaces the method in redis-py's own classes or on the object, so it passes this check.
+    owner = next((cls for cls in type(client).__mro__ if "execute_command" in vars(cls)), None)
+    if owner and owner.__module__.partition(".")[0] != "redis":
+        message = (
+            f"{owner.__name__} overrides execute_command(), which this lock would bypass: pass "
+            "Redis(connection_pool=client.connection_pool) instead, and add any key prefix to the lock's name"
+        )
+        raise ConfigurationError(message, reason="store")

@@ -1,0 +1,52 @@
+"""The last resort for a renewed lock that nobody can release any more, because its object was garbage-collected."""
+
+import weakref
+from collections.abc import Callable
+
+from aioelect._core.term import LockTerm, State
+from aioelect._util.log import logger
+from aioelect.blocking._loop import background_loop
+
+
+def warn_if_dropped(owner: object, term: LockTerm) -> None:
+    """Log a warning if `owner`, which `acquire()` has returned, is collected before the term has ended."""
+
+    def warn() -> None:
+        logger.warning(
+            "%s: the term from acquire() was dropped without release(), so nobody can release the lock, and it stays "
+            "held until this process ends: use a `with` block, or call term.release() in a `finally` clause",
+            term.name,
+        )
+
+    _if_dropped(owner, term, warn)
+
+
+def expire_if_dropped(lock: object, term: LockTerm) -> None:
+    """Leave the term to expire if `lock` is collected while its block is open.
+
+    That happens when a signal interrupts `__exit__` before its first statement.
+    """
+
+    def expire() -> None:
+        logger.warning("%s: a `with` block was never exited, so its lock is left to expire", term.name)
+        term.abandon()
+
+    _if_dropped(lock, term, expire)
+
+
+def _if_dropped(owner: object, term: LockTerm, callback: Callable[[], None]) -> None:
+    """Call `callback` in the background loop if `owner` is garbage-collected before the term has ended."""
+    loop = background_loop()
+
+    async def call_if_held() -> None:
+        if term.state < State.RELEASING:
+            callback()
+
+    def on_collected() -> None:
+        if loop is background_loop():  # otherwise this is a forked child
+            loop.start_soon(call_if_held)
+
+    # The finalizer is removed as soon as possible, because an exception that a signal raises inside it would be lost.
+    finalizer = weakref.finalize(owner, on_collected)
+    finalizer.atexit = False
+    term.on_release(finalizer.detach)
