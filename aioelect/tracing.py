@@ -5,7 +5,7 @@ from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 from aioelect import events
-from aioelect._protocols import Term
+from aioelect._term import Term, lifecycle_of
 from aioelect.errors import ConfigurationError
 
 try:
@@ -33,28 +33,32 @@ class Tracing:
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("aioelect", tracer_provider=tracer_provider)
-        self._spans: WeakKeyDictionary[Term, trace.Span] = WeakKeyDictionary()
+        self._spans: WeakKeyDictionary[object, trace.Span] = WeakKeyDictionary()  # by `lifecycle_of(term)`
 
     def span_of(self, term: Term) -> trace.Span:
         """Return the `aioelect.term` span of a term, or `INVALID_SPAN` if the term has ended.
 
         To record your own spans as its children, use `with trace.use_span(tracing.span_of(term))`.
         """
-        return self._spans.get(term, trace.INVALID_SPAN)
+        return self._spans.get(lifecycle_of(term), trace.INVALID_SPAN)
 
     def __call__(self, event: events.Event, /) -> None:
         """Start, update or end the span that corresponds to an event."""
         match event:
             case events.Acquired(term=term):
                 self._start("aioelect.acquire", event, ago=event.waited).end()
-                span = self._spans[term] = self._start("aioelect.term", event)
+                span = self._spans[lifecycle_of(term)] = self._start("aioelect.term", event)
                 span.set_attribute("aioelect.identity", term.identity)
                 with suppress(ConfigurationError):  # raised if the store does not issue fencing tokens
                     span.set_attribute("aioelect.token", term.token)
             case events.Lost():
                 self.span_of(event.term).add_event("lost")
             case events.Ended():
-                _end(self._spans.pop(event.term, trace.INVALID_SPAN), event.reason, ok=event.reason == "released")
+                _end(
+                    self._spans.pop(lifecycle_of(event.term), trace.INVALID_SPAN),
+                    event.reason,
+                    ok=event.reason == "released",
+                )
             case events.JobEnded():
                 span = self._start("aioelect.job", event, ago=event.duration or 0.0)
                 span.set_attribute("aioelect.attempt", event.attempt)

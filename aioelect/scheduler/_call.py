@@ -74,7 +74,7 @@ class _Call:
             if inspect.iscoroutinefunction(self.function):
                 with self._enter_middleware():
                     await self.function()
-            elif awaitable := await term.to_thread(self._run_sync):  # a lambda may return a coroutine, too
+            elif awaitable := await term.run_in_thread(self._run_sync):  # a lambda may return a coroutine, too
                 with self._enter_middleware():
                     await awaitable
             self.returned = self.error is None

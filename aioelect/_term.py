@@ -1,35 +1,70 @@
-"""`Term`: the public interface of a held lock. `_core/term.py` implements it."""
+"""`Term`: what users get for a held lock. `_core/term.py` manages the lock behind it."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from typing import Literal, Protocol, TypeVar, TypeVarTuple
+
+from aioelect._util import validation
+from aioelect._util.ticks import Ticks
+from aioelect.errors import ConfigurationError, UsageError
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
 
 
-class Term(Protocol):
-    """The period during which you hold a lock or are the leader, from the acquisition to the release or loss.
+class _Lifecycle(Protocol):
+    """What a term needs from the core. `LockTerm` implements and documents these members."""
 
-    A term is valid until its deadline, which is 0.8 ttl after the last successful acquisition or renewal was sent. The
-    properties, `remaining()` and `check()` read only a local clock. They are thread-safe, and are correct even
-    immediately after the event loop was blocked or the machine was suspended. Call the other methods only in the event
-    loop that acquired the lock.
+    name: str
+    identity: str
+    token: int | None
+    permit: int
+    resource: str
+    loop: asyncio.AbstractEventLoop
 
-    Examples:
-        >>> async with FencedLock(redis, "stock") as term:
-        ...     term.check()
-        ...     print(term.name, term.is_valid)
-        stock True
-    """
+    @property
+    def is_inherited(self) -> bool: ...
+    @property
+    def stopping(self) -> bool: ...
+    def remaining(self) -> float: ...
+    def check(self) -> None: ...
+    async def renew(self) -> None: ...
+    async def release(self) -> bool: ...
+    def drain(self) -> None: ...
+    def start_task(self, function: Callable[[], Awaitable[object]]) -> object: ...
+    async def run_in_thread(self, function: Callable[[], R]) -> R: ...
+    async def wait_stopping(self, timeout: float) -> bool: ...
+
+
+class BaseTerm:
+    """The part of `Term` and `blocking.Term` that any thread may use, because it reads only a local clock."""
+
+    __slots__ = ("__weakref__", "_lifecycle")
+
+    def __init__(self, lifecycle: _Lifecycle) -> None:
+        self._lifecycle = lifecycle
+
+    def __repr__(self) -> str:
+        token = self._lifecycle.token
+        return f"<Term {self.name!r} identity={self.identity!r} token={token} remaining={self.remaining():.3f}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, BaseTerm) and self._lifecycle is lifecycle_of(other)
+
+    def __hash__(self) -> int:
+        return hash(self._lifecycle)
 
     @property
     def name(self) -> str:
         """The name of the lock or election."""
+        return self._lifecycle.name
 
     @property
     def identity(self) -> str:
         """The name of the instance that holds the lock, as it appears to other instances."""
+        return self._lifecycle.identity
 
     @property
     def token(self) -> int:
@@ -38,18 +73,25 @@ class Term(Protocol):
         Raises:
             ConfigurationError: the store doesn't issue tokens, and the lock was created without `tokens`.
         """
+        if (token := self._lifecycle.token) is None:
+            message = f"the store of {self.name!r} doesn't issue fencing tokens: pass tokens=PostgresSequence(...)"
+            raise ConfigurationError(message, name=self.name, reason="tokens")
+        return token
 
     @property
     def permit(self) -> int:
         """The number of the semaphore permit, starting at 0. It is always 0 for locks and elections."""
+        return self._lifecycle.permit
 
     @property
     def resource(self) -> str:
         """The resource that guards fence by default: the lock's name, or "name#3" for permit 3 of a semaphore."""
+        return self._lifecycle.resource
 
     @property
     def is_valid(self) -> bool:
         """True until the lock is released or lost, or its deadline passes. It never becomes True again."""
+        return self._lifecycle.remaining() > 0
 
     @property
     def stopping(self) -> bool:
@@ -57,17 +99,45 @@ class Term(Protocol):
 
         Inside a function that `to_thread()` runs, it also becomes true when the `to_thread()` call is cancelled.
         """
+        return self._lifecycle.stopping
 
     def remaining(self) -> float:
         """Return the seconds until the deadline, which each renewal extends. Return 0.0 if the term is not valid."""
+        return self._lifecycle.remaining()
 
     def check(self) -> None:
         """Raise an error if the term is no longer valid. Call this before a write that can't check a fencing token.
 
         Raises:
             LeaseLost: the lock is lost, or its deadline has passed.
-            NotHeld: you have released the lock.
+            NotHeld: you have released the lock, or it belongs to the parent of this forked process.
         """
+        self._lifecycle.check()
+
+
+def lifecycle_of(term: BaseTerm) -> _Lifecycle:
+    """Return the internal object behind a term, which all terms of one acquisition share."""
+    return term._lifecycle  # noqa: SLF001 - a method would be visible to users
+
+
+class Term(BaseTerm):
+    """The period during which you hold a lock or are the leader, from the acquisition to the release or loss.
+
+    A term is valid until its deadline, which is 0.8 ttl after the last successful acquisition or renewal was sent. The
+    properties, `remaining()` and `check()` read only a local clock. They are thread-safe, and are correct even
+    immediately after the event loop was blocked or the machine was suspended. Call the other methods only in the event
+    loop that acquired the lock.
+
+    Only aioelect creates terms. Two terms are equal if they come from the same acquisition, so compare them with `==`.
+
+    Examples:
+        >>> async with FencedLock(redis, "stock") as term:
+        ...     term.check()
+        ...     print(term.name, term.is_valid)
+        stock True
+    """
+
+    __slots__ = ()
 
     async def renew(self) -> None:
         """Renew the lock now, which also confirms with the store that you still hold it.
@@ -79,6 +149,9 @@ class Term(Protocol):
             NotHeld: you have released the lock.
             StoreError: this attempt failed. The term stays valid until its deadline.
         """
+        self.check()
+        check_loop(self._lifecycle)
+        await self._lifecycle.renew()
 
     async def release(self) -> bool:
         """Cancel and await the `start_soon()` tasks, wait for the `to_thread()` calls, and then release the lock.
@@ -98,6 +171,10 @@ class Term(Protocol):
                 `async with` block. Use `resign()` in those cases.
             Exception: the first exception that a `start_soon()` task has raised.
         """
+        if self._lifecycle.is_inherited:
+            return False
+        check_loop(self._lifecycle)
+        return await self._lifecycle.release()
 
     def resign(self) -> None:
         """Request the end of this term, and return immediately.
@@ -106,6 +183,8 @@ class Term(Protocol):
         shorter, before it tries to become the leader again. For a lock, the `async with` block is cancelled
         immediately, and exits without an exception.
         """
+        check_loop(self._lifecycle)
+        self._lifecycle.drain()
 
     def start_soon(self, function: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
         """Run `function(*args)` in a task that is cancelled and awaited before the lock is released.
@@ -113,6 +192,9 @@ class Term(Protocol):
         If the task raises an exception, the term ends, and the exception is treated as if your block or work had raised
         it. If the term's work has already been cancelled, the function is not called.
         """
+        validation.function("function", function)
+        check_loop(self._lifecycle)
+        self._lifecycle.start_task(partial(function, *args))
 
     async def to_thread(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
         """Run `function(*args)` in a worker thread, and return its result. The lock is not released while it runs.
@@ -123,6 +205,8 @@ class Term(Protocol):
         Raises:
             LeaseLost, NotHeld: the term has already ended.
         """
+        check_loop(self._lifecycle)
+        return await self._lifecycle.run_in_thread(partial(function, *args))
 
     def every(
         self,
@@ -144,3 +228,15 @@ class Term(Protocol):
         Raises:
             ConfigurationError: an argument is invalid.
         """
+        return Ticks(self._lifecycle.wait_stopping, interval, jitter, missed, immediately=immediately)
+
+
+def check_loop(lifecycle: _Lifecycle) -> None:
+    """Raise UsageError unless the caller runs in the event loop that acquired the lock."""
+    try:
+        if asyncio.get_running_loop() is lifecycle.loop:
+            return
+    except RuntimeError:  # no loop is running
+        pass
+    message = f"call this in the event loop that acquired {lifecycle.name!r}; in threads, use aioelect.blocking"
+    raise UsageError(message, name=lifecycle.name, reason="loop")
