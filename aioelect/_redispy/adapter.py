@@ -108,7 +108,7 @@ class Adapter:
             if seconds < (hold.term.claim.ttl if replace_ttl else 0):
                 if hold.is_renewed:
                     return 0, False
-                hold.term.abandon()
+                hold.term.expire()
             elif replace_ttl and seconds == hold.term.claim.ttl:
                 with suppress(AioelectError):  # redis-py's own request follows, and reports the problem
                     await hold.term.renew()

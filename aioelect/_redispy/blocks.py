@@ -55,7 +55,7 @@ class Blocks:
     def open(self, block: Block, hold: Hold) -> None:
         """Record that a block has acquired the lock."""
         if block.hold:  # the block has released or lost an earlier acquisition
-            block.hold.term.abandon()
+            block.hold.term.expire()
         block.hold, self._open[block] = hold, None
 
     def close(self, block: Block) -> None:

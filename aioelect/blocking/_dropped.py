@@ -29,7 +29,7 @@ def expire_if_dropped(lock: object, term: LockTerm) -> None:
 
     def expire() -> None:
         logger.warning("%s: a `with` block was never exited, so its lock is left to expire", term.name)
-        term.abandon()
+        term.expire()
 
     _if_dropped(lock, term, expire)
 
@@ -49,4 +49,4 @@ def _if_dropped(owner: object, term: LockTerm, callback: Callable[[], None]) -> 
     # The finalizer is removed as soon as possible, because an exception that a signal raises inside it would be lost.
     finalizer = weakref.finalize(owner, on_collected)
     finalizer.atexit = False
-    term.on_release(finalizer.detach)
+    term.add_observer(lambda: term.state >= State.RELEASING and finalizer.detach())
