@@ -3,8 +3,9 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
-from functools import partial
-from typing import Literal, Protocol, TypeVar, TypeVarTuple
+from functools import partial, update_wrapper
+from types import MethodType
+from typing import Literal, Protocol, TypeVar, TypeVarTuple, cast
 
 from aioelect._util import validation
 from aioelect._util.ticks import Ticks
@@ -12,6 +13,7 @@ from aioelect.errors import ConfigurationError, UsageError
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
+F = TypeVar("F", bound=Callable[..., object])
 
 
 class _Lifecycle(Protocol):
@@ -120,13 +122,33 @@ def lifecycle_of(term: BaseTerm) -> _Lifecycle:
     return term._lifecycle  # noqa: SLF001 - a method would be visible to users
 
 
+class _LoopMethod(partial[object]):
+    """An async method that raises when another thread calls it, since that thread would never await the coroutine.
+
+    It is a `partial`, so that frameworks still recognize a coroutine function, as in `add_task(term.release)`.
+    """
+
+    def __get__(self, term: object, owner: object = None) -> object:
+        return self if term is None else MethodType(self, term)
+
+    def __call__(self, term: BaseTerm, /, *args: object, **kwargs: object) -> object:
+        lifecycle = lifecycle_of(term)
+        if lifecycle.loop.is_running() and not lifecycle.is_inherited:
+            check_loop(lifecycle)
+        return self.func(term, *args, **kwargs)
+
+
+def _not_for_threads(method: F) -> F:
+    return cast(F, update_wrapper(_LoopMethod(method), method))
+
+
 class Term(BaseTerm):
     """The period during which you hold a lock or are the leader, from the acquisition to the release or loss.
 
     A term is valid until its deadline, which is 0.8 ttl after the last successful acquisition or renewal was sent. The
     properties, `remaining()` and `check()` read only a local clock. They are thread-safe, and are correct even
-    immediately after the event loop was blocked or the machine was suspended. Call the other methods only in the event
-    loop that acquired the lock.
+    immediately after the event loop was blocked or the machine was suspended. The other methods, except for
+    `every()`, raise `UsageError` as soon as they are called outside the event loop that acquired the lock.
 
     Only aioelect creates terms. Two terms are equal if they come from the same acquisition, so compare them with `==`.
 
@@ -139,6 +161,7 @@ class Term(BaseTerm):
 
     __slots__ = ()
 
+    @_not_for_threads
     async def renew(self) -> None:
         """Renew the lock now, which also confirms with the store that you still hold it.
 
@@ -153,6 +176,7 @@ class Term(BaseTerm):
         check_loop(self._lifecycle)
         await self._lifecycle.renew()
 
+    @_not_for_threads
     async def release(self) -> bool:
         """Cancel and await the `start_soon()` tasks, wait for the `to_thread()` calls, and then release the lock.
 
@@ -196,6 +220,7 @@ class Term(BaseTerm):
         check_loop(self._lifecycle)
         self._lifecycle.start_task(partial(function, *args))
 
+    @_not_for_threads
     async def to_thread(self, function: Callable[[*Ts], R], *args: *Ts) -> R:
         """Run `function(*args)` in a worker thread, and return its result. The lock is not released while it runs.
 
@@ -220,8 +245,10 @@ class Term(BaseTerm):
 
         Args:
             interval: the time between iterations, in seconds or as a timedelta. It must be at least 1 ms.
-            jitter: the maximum random delay of each iteration. It must not exceed `interval`.
-            immediately: whether the first iteration starts immediately, or after one interval.
+            jitter: the maximum delay of each iteration. It must not exceed `interval`. Each delay is random, whereas a
+                scheduled job has a fixed delay, on which all instances have to agree.
+            immediately: whether the first iteration starts immediately, or after one interval. The default is True,
+                because a new leader can't know when the work was last done. For a scheduled job, it is False.
             missed: what to do with iterations that became due while your code was running. "skip" combines them into
                 one iteration, and "catch_up" runs them all, one after another.
 
@@ -238,5 +265,8 @@ def check_loop(lifecycle: _Lifecycle) -> None:
             return
     except RuntimeError:  # no loop is running
         pass
-    message = f"call this in the event loop that acquired {lifecycle.name!r}; in threads, use aioelect.blocking"
+    message = (
+        f"this call works only in the event loop that acquired {lifecycle.name!r}: in a synchronous job or any other "
+        "thread, call term.check() to find out whether the lock is still held, or use aioelect.blocking"
+    )
     raise UsageError(message, name=lifecycle.name, reason="loop")

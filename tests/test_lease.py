@@ -7,11 +7,11 @@ from datetime import timedelta
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, FencedLock, Lease, StoreUnavailable, events
+from aioelect import ConfigurationError, Elector, FencedLock, Lease, LeaseLost, StoreUnavailable, events
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.processes import Child
 from support.servers import Server
-from support.virtual import is_held, stopwatch
+from support.virtual import ignore_cancellation, is_held, stopwatch
 
 WEEK = 7 * 86400
 
@@ -104,3 +104,21 @@ async def test_grant_that_nobody_received_is_undone_after_a_short_outage() -> No
     assert await is_held(store)
     await asyncio.sleep(60)
     assert not await is_held(store)
+
+
+@virtual_time
+async def test_lease_whose_block_ignores_its_cancellation_can_be_acquired_after_its_ttl() -> None:
+    lease = Lease(MemoryStore(), "a", ttl=10, wait=100)
+
+    async def hang() -> None:
+        with pytest.raises(LeaseLost):
+            async with lease:
+                await ignore_cancellation(15)
+
+    hanging = asyncio.create_task(hang())
+    await asyncio.sleep(9)
+    assert await lease.try_acquire() is None
+    await asyncio.sleep(2)
+    term = await lease.try_acquire()
+    await hanging
+    assert term and await term.release()

@@ -11,8 +11,19 @@ from typing import Any, Literal
 
 import anyio
 import pytest
+from starlette.background import BackgroundTask
 
-from aioelect import ConfigurationError, FencedLock, LeaseLost, NotHeld, StoreRejected, StoreUnavailable, Term, events
+from aioelect import (
+    ConfigurationError,
+    FencedLock,
+    LeaseLost,
+    NotHeld,
+    StoreRejected,
+    StoreUnavailable,
+    Term,
+    UsageError,
+    events,
+)
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, pause, suspend, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
@@ -440,3 +451,42 @@ async def test_task_inherits_the_context_of_its_starter(lock: FencedLock) -> Non
             term.start_soon(read)
         await asyncio.sleep(1)
     assert seen == [1, 2]
+
+
+async def test_term_has_only_its_documented_names(lock: FencedLock) -> None:
+    async with lock as term:
+        assert isinstance(term, Term)
+        assert {name for name in dir(term) if not name.startswith("_")} == {
+            *("name", "identity", "token", "permit", "resource", "is_valid", "stopping", "remaining", "check"),
+            *("renew", "release", "resign", "start_soon", "to_thread", "every"),
+        }
+
+
+async def test_terms_are_equal_only_within_one_acquisition(faults: Faults) -> None:
+    seen: list[Any] = []
+    lock = FencedLock(faults, "a", listeners=[seen.append])
+    async with lock as first:
+        pass
+    async with lock as second:
+        pass
+    assert [event.term for event in seen] == [first, first, second, second]
+    assert first != second
+
+
+@pytest.mark.parametrize("method", ["renew", "release"])
+async def test_async_method_raises_when_a_thread_calls_it(lock: FencedLock, method: str) -> None:
+    async with lock as term:
+        with pytest.raises(UsageError, match=r"check\(\)"):
+            await term.to_thread(getattr(term, method))
+        assert term.is_valid
+
+
+async def test_frameworks_recognize_the_async_methods(lock: FencedLock) -> None:
+    term = await lock.acquire()
+    await BackgroundTask(term.release)()
+    assert not term.is_valid
+
+
+def test_term_can_be_released_by_running_its_loop_again(lock: FencedLock) -> None:
+    with asyncio.Runner() as runner:
+        assert runner.run(runner.run(lock.acquire()).release())

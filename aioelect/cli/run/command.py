@@ -79,6 +79,8 @@ async def run(
 
     Durations are written like 0.5, 15s, 2m, 1h or 1d.
     """
+    if os.name != "posix":
+        raise click.ClickException("`aioelect run` needs a POSIX system, such as Linux or macOS")
     dashes, *command = command
     if dashes != "--" or not command:
         raise click.UsageError("Expected the arguments in this order: aioelect run [OPTIONS] NAME -- COMMAND...")
