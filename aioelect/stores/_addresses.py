@@ -44,21 +44,21 @@ def match_address(address: str) -> re.Match[str] | None:
 
 
 def check_http_urls(urls: str | Sequence[str], tls: ssl.SSLContext | None, *, expected: str) -> list[str]:
-    """Validate the arguments `urls` and `tls`, and return the URLs without trailing slashes."""
+    """Validate the arguments `urls` and `ssl`, and return the URLs without trailing slashes."""
     listed = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
     parts = [url.partition("://") for url in listed]
     if not parts or not all(scheme in ("http", "https") and match_address(address) for scheme, _, address in parts):
         raise ConfigurationError(f"urls: expected one or more URLs {expected}", reason="urls")
     check_tls(tls)
     if tls and any(scheme == "http" for scheme, *_ in parts):
-        raise ConfigurationError("tls= has no effect on http URLs: use https", reason="tls")
+        raise ConfigurationError("ssl= has no effect on http URLs: use https", reason="ssl")
     return listed
 
 
 def check_tls(tls: object) -> None:
-    """Validate the argument `tls`."""
+    """Validate the argument `ssl`."""
     if not isinstance(tls, ssl.SSLContext | None):
-        raise validation.invalid_argument("tls", tls, "an ssl.SSLContext, such as ssl.create_default_context()")
+        raise validation.invalid_argument("ssl", tls, "an ssl.SSLContext, such as ssl.create_default_context()")
 
 
 def check_login(user: str | None, password: str | None) -> tuple[str, str] | None:

@@ -31,8 +31,8 @@ def protected() -> Iterator[Consul]:
         ({"urls": "host:8500"}, "http://host:8500"),
         ({"urls": "http://host?token=secret"}, "separately"),
         ({"urls": "http://host", "token": "secret\n"}, "line breaks"),
-        ({"urls": "http://host", "tls": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}, "use https"),
-        ({"urls": "https://host", "tls": True}, "SSLContext"),
+        ({"urls": "http://host", "ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}, "use https"),
+        ({"urls": "https://host", "ssl": True}, "SSLContext"),
         ({"urls": "http://host", "prefix": "a/../b"}, "relative path"),
     ],
 )
@@ -115,7 +115,7 @@ async def test_oversized_record_is_rejected(consul: Consul, name: str) -> None:
 
 
 async def test_private_authority_can_be_trusted(consul: Consul, name: str) -> None:
-    store = ConsulStore(f"https://127.0.0.1:{consul.members[0].tls_port}", tls=consul.tls, prefix=name)
+    store = ConsulStore(f"https://127.0.0.1:{consul.members[0].tls_port}", ssl=consul.tls, prefix=name)
     async with aclosing(store), FencedLock(store, "a") as term:
         await term.renew()
 

@@ -28,7 +28,7 @@ from support.zookeeper import ZooKeeper
         ({"hosts": "host:99999"}, "host:2181"),
         ({"hosts": "host", "password": "secret"}, "both"),
         ({"hosts": "host", "user": "me:secret", "password": ""}, "colon"),
-        ({"hosts": "host", "tls": True}, "SSLContext"),
+        ({"hosts": "host", "ssl": True}, "SSLContext"),
         ({"hosts": "host", "prefix": "/a"}, "relative path"),
     ],
 )
@@ -138,7 +138,7 @@ async def test_url_with_tls_trusts_the_certificate_authorities_of_the_system(
 @pytest.mark.parametrize("wrong", ["authority", "host name"])
 async def test_unverified_certificate_is_rejected(zookeeper: ZooKeeper, wrong: str) -> None:
     host, tls = ("127.0.0.1", ssl.create_default_context()) if wrong == "authority" else ("localhost", zookeeper.tls)
-    async with aclosing(ZooKeeperStore(f"{host}:{zookeeper.members[0].tls_port}", tls=tls)) as store:
+    async with aclosing(ZooKeeperStore(f"{host}:{zookeeper.members[0].tls_port}", ssl=tls)) as store:
         with pytest.raises(StoreRejected, match="certificate"):
             await FencedLock(store, "a").acquire()
 
@@ -147,7 +147,7 @@ async def test_replies_that_share_a_tls_record_all_arrive(zookeeper: ZooKeeper, 
     tls = ssl.create_default_context(cafile=certificates.ca_file)
     async with (
         Proxy(zookeeper, raw=True, tls=certificates.server) as proxy,
-        aclosing(ZooKeeperStore(f"127.0.0.1:{proxy.port}", tls=tls)) as store,
+        aclosing(ZooKeeperStore(f"127.0.0.1:{proxy.port}", ssl=tls)) as store,
     ):
         await store.holder("a", timeout=10)
         requests = proxy.request().hold()

@@ -79,7 +79,7 @@ class Client:
         """Return an error that describes why the session has ended or could not be opened."""
         error = self._handler.error
         if isinstance(error, ssl.SSLCertVerificationError):
-            message = f"can't verify ZooKeeper's certificate ({error.verify_message}): check the host name and tls="
+            message = f"can't verify ZooKeeper's certificate ({error.verify_message}): check the host name and ssl="
             return StoreRejected(message, reason="tls")
         message = f"no connection to ZooKeeper: {error or 'the connection was closed'}"
         return StoreUnavailable(message, reason="connection")

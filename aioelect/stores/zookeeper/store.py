@@ -1,7 +1,7 @@
 """`ZooKeeperStore`: each lock and each record is a persistent node."""
 
-import ssl
 from collections.abc import Sequence
+from ssl import SSLContext
 
 from aioelect._util import validation
 from aioelect.errors import ConfigurationError
@@ -24,7 +24,7 @@ class ZooKeeperStore(CasStore):
         hosts: the servers, as a list of "HOST[:PORT]" or as a comma-separated string. The default port is 2181.
         user: the user name for digest authentication. Only this user may access the nodes that the store creates.
         password: the user's password.
-        tls: enables TLS, for example `ssl.create_default_context()`. Default: no encryption.
+        ssl: enables TLS, for example `ssl.create_default_context()`. Default: no encryption.
         prefix: all nodes are below "/PREFIX".
 
     Raises:
@@ -42,7 +42,7 @@ class ZooKeeperStore(CasStore):
         *,
         user: str | None = None,
         password: str | None = None,
-        tls: ssl.SSLContext | None = None,
+        ssl: SSLContext | None = None,
         prefix: str = "aioelect",
     ) -> None:
         servers = hosts.split(",") if isinstance(hosts, str) else list(hosts)
@@ -53,11 +53,11 @@ class ZooKeeperStore(CasStore):
         login = check_login(user, password)
         if user is not None and ":" in validation.text("user", user):
             raise ConfigurationError("user: expected a name without a colon; pass password= separately", reason="user")
-        check_tls(tls)
+        check_tls(ssl)
         layout = Layout(prefix)
 
         def connect(host: str) -> ZooKeeperDriver:
-            return ZooKeeperDriver(Client(host, login, tls), layout)
+            return ZooKeeperDriver(Client(host, login, ssl), layout)
 
         super().__init__("ZooKeeper", servers, connect, layout.key, concurrency=128)  # requests share one connection
         self._description = f"{','.join(servers)} prefix={prefix!r}"
