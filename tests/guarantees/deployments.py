@@ -135,7 +135,7 @@ class Deployment:
         for master in self.masters:
             master.call("SCRIPT", "FLUSH")
         if isinstance(self.group, Postgres):
-            execute(self.group.url, PostgresStore(self.group.url).ddl)
+            execute(self.group.url, ";".join(PostgresStore(self.group.url).ddl))
 
 
 def evict(server: Server, name: str) -> None:
@@ -158,7 +158,7 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: 
                 found = Deployment(kind, file=Path(start(TemporaryDirectory())) / "locks.db")
             case "postgres" | "advisory":
                 database = start(Postgres(environment=environment))
-                execute(database.url, PostgresStore(database.url).ddl + "; CREATE SEQUENCE fence")
+                execute(database.url, ";".join([*PostgresStore(database.url).ddl, "CREATE SEQUENCE fence"]))
                 found = Deployment(kind, [database], group=database)
             case "mysql" | "mariadb":
                 server = start(Mysql(MARIADB if kind == "mariadb" else "mysql-9.6", environment=environment))
@@ -200,6 +200,13 @@ class Network:
         for proxy in self.proxies:
             proxy.black_hole()
 
+    def bypass(self) -> None:
+        """Let new connections work. The connections that are open now stay open, and never respond."""
+        for proxy in self.proxies:
+            for connection in proxy.connections:
+                proxy.black_hole(connection)
+            proxy.open.set()
+
     def drop_replies(self) -> None:
         for proxy in self.proxies:
             proxy.reply(times=None).drop()
@@ -222,11 +229,11 @@ class Instance:
     def __init__(self, deployment: Deployment, network: Network) -> None:
         self.network = network
         self._address = deployment.address(network)
-        self._store = make_store(self._address)
+        self.store = make_store(self._address)
         self._terms: list[Term] = []
 
     async def acquire(self, name: str, *, ttl: float = LONG, wait: float = PATIENCE) -> Term:
-        term = await make_lock(self._address, self._store, name, ttl=ttl, wait=wait, identity="twin").acquire()
+        term = await make_lock(self._address, self.store, name, ttl=ttl, wait=wait, identity="twin").acquire()
         self._terms.append(term)
         return term
 
@@ -248,4 +255,4 @@ class Instance:
     async def aclose(self) -> None:
         self.network.reconnect()
         await asyncio.gather(*(term.release() for term in self._terms))
-        await aclose(self._store)
+        await aclose(self.store)

@@ -29,7 +29,7 @@ async def proxy(shared_postgres: Postgres) -> AsyncIterator[Proxy]:
 @pytest.fixture
 def url(postgres: str, proxy: Proxy) -> str:
     """The URL of a database that has the schema, through the proxy."""
-    execute(postgres, PostgresStore(postgres).ddl)
+    execute(postgres, ";".join(PostgresStore(postgres).ddl))
     return via(postgres, proxy.port)
 
 
