@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 
 from aioelect._core.settings import Settings
 from aioelect._core.store import DeletingStore, Hint, RecordStore, Store
-from aioelect.errors import ConfigurationError
+from aioelect.errors import ConfigurationError, StoreUnavailable
 
 
 def record_store(store: Store, feature: str) -> RecordStore:
@@ -25,8 +25,14 @@ class Records:
 
     async def read(self, name: str) -> str | None:
         """Return a record, or None if it is missing."""
-        async with self._settings.request() as request:
-            return await self._store.read_record(name, timeout=request.timeout)
+        try:
+            return await self._read(name)
+        except StoreUnavailable as error:
+            if error.reason != "connection":
+                raise
+        # Some drivers notice only now that the server has closed an idle connection. A write can't be repeated safely,
+        # but every write follows a read.
+        return await self._read(name)
 
     async def write(self, name: str, value: str, *, expected: str | None) -> bool:
         """Write a record if its current value is `expected`, and return whether it was written."""
@@ -55,3 +61,7 @@ class Records:
     def watch(self, name: str, hint: Hint) -> AbstractContextManager[object]:
         """Return a context manager that calls `hint` whenever the record may have changed."""
         return self._store.watch_record(name, hint)
+
+    async def _read(self, name: str) -> str | None:
+        async with self._settings.request() as request:
+            return await self._store.read_record(name, timeout=request.timeout)
