@@ -34,7 +34,7 @@ def translate(error: Exception) -> StoreError:
     if isinstance(error, TimeoutError):
         return StoreUnavailable("MySQL didn't respond in time", reason="timeout")
     if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):
-        return StoreRejected(f"MySQL's certificate was rejected ({cause}): check `ssl_ca`", reason="configuration")
+        return StoreRejected(f"MySQL's certificate was rejected ({cause}): check `ssl_ca`", reason="tls")
     if isinstance(cause, ssl.SSLError):
         return StoreUnavailable(f"TLS failed ({cause}): check that the server has TLS enabled", reason="connection")
     if isinstance(error, (FileNotFoundError, PermissionError, ssl.SSLError)):

@@ -5,11 +5,9 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TypeVar
 
-from redis.exceptions import AuthenticationError
-
 from aioelect._util import clock
 from aioelect._util.tasks import spawn
-from aioelect.stores.redis.errors import Failure, failure_of
+from aioelect.stores.redis.errors import Failure, failure_of, is_rejection
 
 S = TypeVar("S")
 T = TypeVar("T")
@@ -91,6 +89,5 @@ async def first_response(servers: Sequence[S], ask: Callable[[S], Coroutine[obje
         for task in asking:
             task.cancel()
         await asyncio.gather(*asking, return_exceptions=True)
-    # Prefer an authentication error, which is more useful than the connection errors of servers that are down.
-    rejections = (error for error in errors if isinstance(error.__cause__ or error, AuthenticationError))
-    raise next(rejections, errors[-1] if errors else ConnectionError())
+    # A wrong password or certificate says more than the connection errors of servers that are down.
+    raise next(filter(is_rejection, errors), errors[-1] if errors else ConnectionError())

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from redis.asyncio import ConnectionPool, Redis, Sentinel
 from redis.asyncio.sentinel import MasterNotFoundError
-from redis.exceptions import AuthenticationError, RedisError
+from redis.exceptions import RedisError
 
 from aioelect._util import clock
 from aioelect.stores.redis.connector import Address, Connector
-from aioelect.stores.redis.errors import Failure
+from aioelect.stores.redis.errors import Failure, is_rejection
 from aioelect.stores.redis.lookup import Lookup, first_response
 from aioelect.stores.redis.router import Router
 from aioelect.stores.redis.transport import Command
@@ -93,19 +93,18 @@ class SentinelRouter(Router):
             master: Address = await sentinel.discover_master(self._service.name)
         except MasterNotFoundError:
             if self._master is None:
-                await _check_credentials(client)
+                await _check_access(client)
             raise
         return master
 
 
-async def _check_credentials(sentinel: Redis) -> None:
-    """Raise an error if the sentinel rejects the credentials.
+async def _check_access(sentinel: Redis) -> None:
+    """Raise an error if the sentinel rejects the credentials, or if its certificate is rejected.
 
     `discover_master()` hides that error, and reports only that it found no master.
     """
     try:
         await sentinel.execute_command("PING")  # type: ignore[no-untyped-call,unused-ignore]
-    except AuthenticationError as error:
-        raise error from None
-    except RedisError:
-        return
+    except RedisError as error:
+        if is_rejection(error):
+            raise error from None

@@ -65,7 +65,7 @@ async def test_tls_works(client: MakeClient, server: Server, certificates: Certi
 
 async def test_untrusted_certificate_fails(client: MakeClient, server: Server, certificates: Certificates) -> None:
     async with Proxy(server, tls=certificates.server) as proxy:
-        with pytest.raises(StoreUnavailable, match="certificate"):
+        with pytest.raises(StoreRejected, match="certificate"):
             await take(RedisStore(client(proxy, ssl=True)), "a")
 
 
