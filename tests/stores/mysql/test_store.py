@@ -5,7 +5,7 @@ import json
 import re
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -162,6 +162,21 @@ async def test_demoted_primary_grants_nothing_even_to_root(proxied: str, url: st
     connections = proxy.accepted
     assert await store.renew(claim, timeout=TIMEOUT)
     assert proxy.accepted == connections + 1  # which would reach the new primary
+
+
+@pytest.mark.parametrize("value", ["OFF", "ON", "NO_LOCK", "NO_LOCK_NO_ADMIN"])
+async def test_read_only_may_be_a_string_as_on_mariadb_12(proxied: str, proxy: Proxy, value: str) -> None:
+    variable = b"@@read_only"
+    proxy.rewrite = lambda data: data.replace(variable, b"@mode".ljust(len(variable)))
+    store = MysqlStore(proxied, init_command=f"SET @mode = '{value}'")
+    with nullcontext() if value == "OFF" else pytest.raises(StoreUnavailable, match="read-only"):
+        await take(store, new_claim())
+
+
+@pytest.mark.parametrize("version", ["mysql-8.0"])  # which writes a binary log by default
+async def test_statement_based_binary_log_is_rejected(url: str) -> None:
+    with global_setting(url, "binlog_format", "STATEMENT"), pytest.raises(StoreRejected, match="ROW or MIXED"):
+        await take(MysqlStore(url), new_claim())
 
 
 async def test_user_who_may_not_create_tables_works_after_the_documented_setup(mysql: Mysql) -> None:
