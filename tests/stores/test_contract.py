@@ -132,6 +132,10 @@ class TestContract(StoreContract):
     def test_repeated_acquire_resets_the_ttl(self) -> None:
         super().test_repeated_acquire_resets_the_ttl()
 
+    @pytest.mark.full
+    def test_try_acquire_in_a_new_process_gets_an_expired_lock(self) -> None:
+        super().test_try_acquire_in_a_new_process_gets_an_expired_lock()
+
 
 class ReleasesAnyLock(MemoryStore):
     holders: dict[str, Claim]
@@ -165,6 +169,20 @@ class DoesNotResetTheTtl(MemoryStore):
         return await super().acquire(claim._replace(ttl=ttl), queue=queue, timeout=timeout)
 
 
+class ExpiresOnlyObservedLocks(MemoryStore):
+    """Like a store on a server without a clock, but it never returns `Held(abandoned=True)`."""
+
+    first_seen_at: float | None = None
+
+    async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+        now = asyncio.get_running_loop().time()
+        self.first_seen_at = self.first_seen_at or now
+        if (holder := await self.holder(claim.name, timeout=timeout)) and holder.token and now > self.first_seen_at + 2:
+            await self.force_release(claim.name, holder.token, timeout=timeout)
+        answer = await super().acquire(claim._replace(ttl=LONG), queue=queue, timeout=timeout)
+        return answer if isinstance(answer, Granted) else Held(2)
+
+
 class IgnoresExpected(MemoryStore):
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
         current = await self.read_record(name, timeout=timeout)
@@ -183,6 +201,11 @@ class IgnoresCase(MemoryStore):
         (RepeatsTokens, StoreContract.test_waiters_are_woken_never_overlap_and_get_rising_tokens),
         (IsNotIdempotent, StoreContract.test_acquire_is_safe_to_repeat),
         pytest.param(DoesNotResetTheTtl, StoreContract.test_repeated_acquire_resets_the_ttl, marks=pytest.mark.full),
+        pytest.param(
+            ExpiresOnlyObservedLocks,
+            StoreContract.test_try_acquire_in_a_new_process_gets_an_expired_lock,
+            marks=pytest.mark.full,
+        ),
         (IgnoresExpected, StoreContract.test_record_is_written_only_if_it_has_the_expected_value),
         (IgnoresCase, StoreContract.test_similar_and_long_names_are_independent),
     ],
