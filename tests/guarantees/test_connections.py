@@ -1,0 +1,153 @@
+"""What happens when connections hang, are slow, are closed or can't be trusted. These tests use the default ttl."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing
+from datetime import UTC, datetime
+
+import lightkube
+import pytest
+import trustme
+from redis.asyncio import Redis
+
+from aioelect import FencedLock, StoreRejected, StoreUnavailable, stores
+from aioelect.scheduler import Run, Scheduler
+from guarantees.checks import ENSEMBLES, on
+from guarantees.deployments import PATIENCE, Deployment, Instance
+from support.kubernetes import Kubernetes
+from support.postgres import Postgres, execute
+from support.proxy import Proxy
+from support.tls import Certificates
+from support.wait import eventually
+
+TTL = 15
+
+# These tests take real time, so they leave out the kinds whose connections work like those of another.
+WITH_RECORDS = "redis", "sentinel", "cluster", "postgres", "mysql", "etcd", "kubernetes", *ENSEMBLES
+EXPIRING = *WITH_RECORDS, "quorum-3"
+
+
+@on(*EXPIRING)
+async def test_lock_is_kept_when_a_hung_server_is_replaced(a: Instance, name: str) -> None:
+    term = await a.acquire(name, ttl=TTL)
+    await asyncio.sleep(term.remaining() - 7.2)  # the renewal is due 7 s before the deadline
+    a.network.cut()
+    await asyncio.sleep(3.5)
+    assert term.remaining() < 4, "no renewal has got through"
+    a.network.bypass()
+    await eventually(lambda: term.remaining() > 4 or not term.is_valid, PATIENCE)
+    assert term.is_valid
+
+
+@on(*EXPIRING, "advisory")
+async def test_many_locks_are_kept_while_each_reply_takes_a_second(a: Instance, name: str, kind: str) -> None:
+    count = 30 if kind in ("consul", "kubernetes", "advisory") else 200  # these stores have documented limits
+    terms = await asyncio.gather(*(a.acquire(f"{name}-{number}", ttl=TTL) for number in range(count)))
+    delays = [proxy.reply(times=None).delay(1) for proxy in a.network.proxies]
+    await asyncio.sleep(1.2 * TTL)  # each lock needs two renewals to last this long
+    assert any(delay.hits for delay in delays)
+    assert sum(term.is_valid for term in terms) == count
+
+
+async def job(run: Run) -> None:
+    pass
+
+
+@pytest.fixture
+def scheduler(a: Instance, name: str) -> Scheduler:
+    scheduler = Scheduler(a.store, name)
+    scheduler.add(job, 3600)
+    return scheduler
+
+
+@on(*WITH_RECORDS)
+async def test_commands_work_after_the_server_has_closed_idle_connections(a: Instance, scheduler: Scheduler) -> None:
+    await scheduler.request_run("job")
+    for command in (
+        lambda: scheduler.status(["job"]),
+        lambda: scheduler.history("job"),
+        lambda: scheduler.pause("job"),
+        lambda: scheduler.request_run("job", due=datetime.now(UTC)),
+    ):
+        assert any(proxy.connections for proxy in a.network.proxies)
+        a.network.reconnect()
+        await asyncio.sleep(0.3)  # the process stays idle for a moment
+        await command()
+    assert (await scheduler.status(["job"]))["job"].paused
+
+
+@on(*WITH_RECORDS)
+async def test_write_is_not_repeated_after_its_connection_was_closed(a: Instance, b: Instance, name: str) -> None:
+    ours, theirs = a.store, b.store
+    assert isinstance(ours, stores.RecordStore) and isinstance(theirs, stores.RecordStore)
+    assert await ours.write_record(name, "idle", expected=None, timeout=PATIENCE)
+
+    async def is_requested() -> bool:
+        return await theirs.read_record(name, timeout=PATIENCE) == "requested"
+
+    for proxy in a.network.proxies:
+        proxy.reply(times=None).delay(2)  # they can't be held, because some stores read before they write
+    writing = asyncio.create_task(ours.write_record(name, "requested", expected="idle", timeout=PATIENCE))
+    await eventually(is_requested, PATIENCE)
+    a.network.cut()
+    assert await theirs.write_record(name, "idle", expected="requested", timeout=PATIENCE)
+    a.network.reconnect()
+    with pytest.raises(StoreUnavailable):
+        await writing
+    assert not await is_requested()
+
+
+def enable_tls(server: Postgres) -> None:
+    data = server.folder / "data"
+    path = data / "server.pem"
+    path.touch(0o600)
+    os.chown(path, data.stat().st_uid, data.stat().st_gid)
+    trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(path)
+    for setting in "ssl = on", "ssl_cert_file = 'server.pem'", "ssl_key_file = 'server.pem'":
+        execute(server.url, f"ALTER SYSTEM SET {setting}")
+    server.stop()
+    server.start()
+
+
+@pytest.fixture
+async def distrusting(deployment: Deployment, certificates: Certificates) -> AsyncIterator[stores.Store]:
+    """A store that uses TLS, and doesn't know the authority that has signed the server's certificate."""
+    async with AsyncExitStack() as stack:
+        proxies = [Proxy(server, raw=True, tls=certificates.server) for server in deployment.servers]
+        hosts = [f"127.0.0.1:{(await stack.enter_async_context(proxy)).port}" for proxy in proxies]
+        match deployment.kind, deployment.group:
+            case _, Kubernetes(kubeconfig=path):
+                config = lightkube.KubeConfig.from_file(path)
+                config.clusters["test"].certificate_auth = str(certificates.ca_file)
+                store: stores.Store = stores.KubernetesStore(lambda: lightkube.AsyncClient(config, trust_env=False))
+            case kind, Postgres() as server:
+                enable_tls(server)
+                store = (stores.AdvisoryStore if kind == "advisory" else stores.PostgresStore)(f"{server.url}?ssl=true")
+            case "mysql", _:  # the server has generated a certificate
+                store = stores.MysqlStore(f"mysql://root@127.0.0.1:{deployment.servers[0].port}/app?ssl=true")
+            case "quorum-3", _:
+                store = stores.QuorumStore([Redis.from_url(f"rediss://{host}") for host in hosts])
+            case "sentinel", _:
+                store = stores.from_url(f"rediss+sentinel://{','.join(hosts[:3])}/main")
+            case "cluster", _:
+                store = stores.from_url(f"rediss+cluster://{hosts[0]}")
+            case kind, _:
+                store = stores.from_url(f"{kind}s://{','.join(hosts)}")
+        yield await stack.enter_async_context(aclosing(store))
+
+
+OPTIONS = {
+    **dict.fromkeys(["redis", "sentinel", "cluster", "quorum-3"], "ssl_ca_certs"),
+    **dict.fromkeys(["postgres", "advisory"], "sslrootcert"),
+    **dict.fromkeys(["etcd", *ENSEMBLES], "ssl="),
+    "mysql": "ssl_ca",
+    "kubernetes": "certificate-authority",
+}
+
+
+@on(*OPTIONS)
+async def test_rejected_certificate_is_reported_at_once(distrusting: stores.Store, name: str, kind: str) -> None:
+    with pytest.raises(StoreRejected, match=f"certificate.*{OPTIONS[kind]}") as caught:
+        await FencedLock(distrusting, name, wait=5).acquire()
+    assert caught.value.reason == "tls"
