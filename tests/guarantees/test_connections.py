@@ -132,8 +132,8 @@ async def distrusting(deployment: Deployment, certificates: Certificates) -> Asy
                 store = stores.from_url(f"rediss+sentinel://{','.join(hosts[:3])}/main")
             case "cluster", _:
                 store = stores.from_url(f"rediss+cluster://{hosts[0]}")
-            case kind, _:
-                store = stores.from_url(f"{kind}s://{','.join(hosts)}")
+            case _:
+                store = stores.from_url(f"{deployment.kind}s://{','.join(hosts)}")
         yield await stack.enter_async_context(aclosing(store))
 
 
