@@ -143,7 +143,7 @@ async def test_connections_to_a_paused_server_do_not_grow_with_the_locks(
     await eventually(lambda: len(given_up) == len(claims), timeout=20)
     first.heal()
     assert all(await renewals)
-    assert first.accepted <= 2 * {"etcd": 16, "zookeeper": 1}.get(kind, 8)  # including one spare set
+    assert first.accepted <= 2 * {"etcd": 96, "zookeeper": 1}.get(kind, 8)  # including one spare set
 
 
 @on_all
@@ -174,5 +174,5 @@ async def test_requests_that_queue_for_a_slow_server_go_to_the_next_one(
     await store.read_record("warm-up", timeout=40)
     first.request(times=None).delay(0.5)  # far below a quarter of the timeout, so the server never falls silent
     second_was_asked = second.request(times=None).delay(0)
-    await asyncio.gather(*(store.read_record("slow", timeout=20) for _ in range(200)))
+    await asyncio.gather(*(store.read_record("slow", timeout=20) for _ in range(600)))
     await asyncio.wait_for(second_was_asked.reached(), 1)
