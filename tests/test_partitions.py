@@ -5,7 +5,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aioelect import ConfigurationError, Partition, Partitions
+from aioelect import ConfigurationError, Partition, Partitions, StoreUnavailable
+from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, ignore_cancellation, stopwatch
 
@@ -62,6 +63,47 @@ async def test_partitions_move_away_from_unreachable_instances_and_back_when_the
         await asyncio.sleep(35)
         assert (len(survivor.held), len(group.busy)) == (3, 12)
     assert not group.overlaps
+
+
+@virtual_time
+async def test_partitions_of_an_instance_that_dies_in_an_outage_resume_within_two_ttls_of_its_end() -> None:
+    async with Group() as group:
+        survivor = await group.join(network := Faults(group.store))
+        await group.join(dead := Faults(group.store))
+        await asyncio.sleep(20)
+        for each in network, dead:
+            each.partition()
+        await asyncio.sleep(60)
+        assert not group.busy
+        network.heal()
+        await asyncio.sleep(30)
+        assert len(survivor.held) == 12
+
+
+class LateRenewals(Faults):
+    """Fails all renewals for the first 2.5 s after one is due, so that each looks like an outage."""
+
+    late = 0
+    _fail_until = 0.0
+
+    async def renew(self, claim: Claim, *, timeout: float) -> bool:
+        now = asyncio.get_running_loop().time()
+        if "member" in claim.name and now > self._fail_until + 4:
+            self.late, self._fail_until = self.late + 1, now + 2.5
+        if "member" in claim.name and now < self._fail_until:
+            raise StoreUnavailable("a simulated failure")
+        return await super().renew(claim, timeout=timeout)
+
+
+@virtual_time
+async def test_instance_whose_renewals_are_always_late_still_removes_a_dead_member() -> None:
+    async with Group() as group:
+        survivor = await group.join(network := LateRenewals(group.store))
+        await group.join(dead := Faults(group.store))
+        await asyncio.sleep(20)
+        dead.partition()
+        await asyncio.sleep(30)
+        assert len(survivor.held) == 12 and network.late >= 5
 
 
 @virtual_time

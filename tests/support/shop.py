@@ -40,6 +40,9 @@ class FlushableStore(MemoryStore):
     def flush(self) -> None:
         self._records.clear()
 
+    def drop_locks(self) -> None:
+        self._locks.clear()
+
     def snapshot(self) -> Callable[[], None]:
         """Return a function that resets the records to their current state."""
         return partial(self._records.update, self._records.copy())
