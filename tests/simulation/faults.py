@@ -179,6 +179,18 @@ async def restart(cluster: Cluster, server: str) -> None:
         cluster.servers[server].start(keep_data=True)
 
 
+async def long_outage(cluster: Cluster, server: str) -> None:
+    """Stop a server until all locks have expired, and then let the hosts reconnect in a random order."""
+    redis = cluster.servers[server]
+    with cluster.health.incident(server, Severity.OUTAGE, "is down for more than a ttl"):
+        redis.stop()
+        await asyncio.sleep(_ttls(cluster, 1.1, 3))
+        async with asyncio.TaskGroup() as group:
+            for host in cluster.instances:
+                group.create_task(_impair(cluster, Impairment(host, redis, blocked=True), cluster.random.uniform(0, 3)))
+            redis.start(keep_data=True)
+
+
 async def data_loss(cluster: Cluster, server: str) -> None:
     with cluster.health.incident(server, Severity.DISABLING, "restarts without its data"):
         cluster.servers[server].stop()
@@ -236,4 +248,4 @@ HOST_FAULTS: list[Fault] = [
     dead_sockets,
     resets,
 ]
-SERVER_FAULTS: list[Fault] = [restart, data_loss, old_snapshot, hang, slow_server]
+SERVER_FAULTS: list[Fault] = [restart, long_outage, data_loss, old_snapshot, hang, slow_server]

@@ -143,8 +143,8 @@ class Schedules:
             self._active_since.setdefault(name, self._world.now)
         if previous.interval == definition.interval:
             return
-        healthy = [each for each in self._live(name) if self._health.is_healthy(each.process.host)]
-        if previous in healthy and definition in healthy and not self._health.data_lost:
+        members = [each for each in self._live(name) if self._health.stays_a_member(each.process.host, each.since)]
+        if previous in members and definition in members and not self._health.data_lost:
             both = f"{previous.process.name} and {definition.process.name}"
             self._world.fail(f"{both} run {name} on different schedules", name)
 
