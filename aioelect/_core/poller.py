@@ -12,6 +12,7 @@ Step = Callable[[], Awaitable[float]]
 
 # Seconds after which `stop()` cancels the polling task again, in case a database driver swallowed the cancellation.
 _GRACE = 1.0
+_MAX_HINT_DELAY = 0.6
 
 
 class Poller:
@@ -28,8 +29,15 @@ class Poller:
         self._alarm.wake_within(0)
 
     def wake(self, within: float = 0.0) -> None:
-        """Make the next call within this many seconds. This method can be the callback of a store's `watch()`."""
+        """Make the next call within this many seconds."""
         self._alarm.wake_within(within)
+
+    def hint(self, within: float) -> None:
+        """Be the callback of a store's `watch()`.
+
+        A store that polls makes its watchers take turns. Pollers are few, so they don't wait for hundreds of jobs.
+        """
+        self.wake(min(within, _MAX_HINT_DELAY))
 
     def stop(self) -> None:
         """Make `run()` return, and cancel the call that is in progress, if any."""

@@ -6,8 +6,9 @@ again when that callback is called.
 
 import asyncio
 import itertools
+import math
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from aioelect._core.store import Hint
@@ -16,12 +17,24 @@ from aioelect._util.log import logger
 from aioelect._util.tasks import Signal, spawn
 from aioelect.errors import StoreError, StoreRejected
 
-_SLOW_POLL = 10  # watchers that aren't waiting for a lock are notified only on every tenth poll
+_OBSERVER_POLL = 2.0  # the seconds between polls for observers, which are the watchers that aren't waiting for a lock
+_TURNS_PER_SECOND = 4
 _LINGER = 5.0  # the stream stays open after the last watcher has left, because a new watcher often follows soon
 _FIRST_RECONNECT = 0.25
 _MAX_RECONNECT = 10.0
 _STABLE = 10.0  # the backoff is reset only after a stream has stayed open for this many seconds
 _RECONNECT_IF_REJECTED = 60.0
+
+
+def poll_in_turns(observers: Sequence[Hint], *, delay: float = 0.0) -> None:
+    """Tell the observers to poll within `delay` seconds. If there are many, tell each when its next turn is instead.
+
+    A scheduler watches a record for each job, so it could otherwise send thousands of requests per second while idle.
+    The turns follow from the clock, so calling this function more often doesn't cause more of them.
+    """
+    cycle, now = len(observers) / _TURNS_PER_SECOND, clock.now()
+    for turn, hint in enumerate(observers):
+        hint(delay if cycle <= _OBSERVER_POLL else (turn / _TURNS_PER_SECOND - now) % cycle)
 
 
 class Watchers:
@@ -51,7 +64,8 @@ class Watchers:
         """Call `hint` whenever the key may have changed, for the duration of the `with` block.
 
         Pass `waiting=True` if the caller is waiting to acquire a lock. While the stream is down, such callers are
-        notified ten times as often as other watchers.
+        notified on every poll. Other watchers are notified every 2 s, and if there are more than eight of them, they are
+        told to take turns, at four per second.
         """
         self._hints.setdefault(key, []).append((hint, waiting))
         if self._task is None:
@@ -103,10 +117,12 @@ class Watchers:
             if self._live_since is not None:
                 await self._went_down.wait(_LINGER)
                 continue
-            notify_all = next(polls) % _SLOW_POLL == 0
-            for hint, waiting in itertools.chain.from_iterable(self._hints.values()):
-                if waiting or notify_all:
+            watchers = list(itertools.chain.from_iterable(self._hints.values()))
+            for hint, waiting in watchers:
+                if waiting:
                     hint(0)
+            if next(polls) % math.ceil(_OBSERVER_POLL / self._poll) == 0:
+                poll_in_turns([hint for hint, waiting in watchers if not waiting])
 
     async def _keep_listening(self) -> None:
         backoff = _FIRST_RECONNECT

@@ -3,17 +3,19 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
 from typing import Any, TypeVar
 
 import pytest
 
-from aioelect import ConfigurationError, Interval, Jobs, Run, Scheduler, UsageError
+from aioelect import ConfigurationError, Interval, Jobs, Partitions, Run, Scheduler, UsageError
 from aioelect.events import Acquired, Event
+from aioelect.stores import Hint
+from aioelect.stores.base import Watchers
 from aioelect.testing import Faults, MemoryStore
 from support.shop import START, fail, from_midnight
-from support.virtual import stopwatch
+from support.virtual import forever, stopwatch
 
 T = TypeVar("T")
 
@@ -386,3 +388,48 @@ async def test_changing_jobs_from_another_thread_raises() -> None:
     async with Scheduler(MemoryStore(), "shop").running() as scheduler:
         with pytest.raises(UsageError, match="event loop"):
             await asyncio.to_thread(scheduler.add, fail, 1)
+
+
+class PollingStore(CountingStore):
+    """Has no notifications for records, like PostgreSQL behind PgBouncer. Each read takes 50 ms."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watchers = Watchers()
+
+    async def read_record(self, name: str, *, timeout: float) -> str | None:
+        await asyncio.sleep(0.05)
+        return await super().read_record(name, timeout=timeout)
+
+    def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
+        return self.watchers.watch(name, hint, waiting=False)
+
+
+@from_midnight
+async def test_idle_jobs_take_turns_at_polling() -> None:
+    async with Fleet(jobs=100, interval=10_000) as fleet:
+        fleet.store = PollingStore()
+        scheduler = await fleet.join()
+        await asyncio.sleep(5)
+        for _ in range(20):
+            fleet.store.requests = 0
+            await asyncio.sleep(1)
+            assert fleet.store.requests < 10
+        for name in scheduler.job_names:
+            await scheduler.request_run(name)
+        await asyncio.sleep(100 / 4 + 1)
+        assert len(fleet.runs) == 100
+
+
+@from_midnight
+async def test_partitions_do_not_wait_for_the_turns_of_polling_jobs() -> None:
+    async with Fleet(jobs=100, interval=10_000) as fleet:
+        fleet.store = PollingStore()
+        await fleet.join()
+        first = Partitions(fleet.store, "orders", count=1, ttl=3600)
+        await fleet.enter_async_context(first.running(forever))
+        for members in 2, 3, 4:
+            await asyncio.sleep(1)
+            await fleet.enter_async_context(Partitions(fleet.store, "orders", count=1, ttl=3600).running(forever))
+            await asyncio.sleep(3)
+            assert len(first.members) == members

@@ -1,6 +1,7 @@
 """When the Pub/Sub connection is kept, and when it is replaced."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
@@ -44,3 +45,13 @@ async def test_failed_request_replaces_a_dead_subscription(proxy: Proxy, name: s
         with pytest.raises(StoreUnavailable):
             await store.read_record(name, timeout=1.1)
         await eventually(lambda: hints.count(0) == 2, 40)  # sooner than the probe of a quiet connection
+
+
+async def test_many_observers_take_turns_while_there_is_no_subscription(proxy: Proxy, name: str) -> None:
+    store, hints = RedisStore(proxy.client()), list[float]()
+    proxy.reply("SUBSCRIBE", times=None).hold()
+    with ExitStack() as stack:
+        for number in range(100):
+            stack.enter_context(store.watch_record(f"{name}-{number}", hints.append))
+        await eventually(lambda: hints, TIMEOUT)
+    assert sum(seconds < 2 for seconds in hints[:100]) <= 9
