@@ -81,6 +81,10 @@ class Instance:
         errors = (worker.error for worker in self._workers.copy().values())
         return self._peers.membership.error or next(filter(None, errors), None)
 
+    def index_error(self) -> StoreError | None:
+        """Return the error that keeps our jobs out of the store's list of jobs, if any."""
+        return self._indexer.retry.error
+
     def drain(self) -> None:
         """Leave the group, and give the running jobs `shutdown_timeout` to finish."""
         self._peers.leave()

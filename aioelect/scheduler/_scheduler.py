@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Self
 
@@ -13,6 +14,7 @@ from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.events import Listener
+from aioelect.health import Health
 from aioelect.scheduler._control import JobControl, unknown_job
 from aioelect.scheduler._instance import Instance
 from aioelect.scheduler._job import Job, Middleware
@@ -101,6 +103,15 @@ class Scheduler(JobControl, Service):
 
     def __repr__(self) -> str:
         return f"<Scheduler {self._settings.name!r} jobs={len(self._jobs)}>"
+
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. This method does no I/O, and is thread-safe."""
+        health, instance = super().health(), self._activity
+        if health.running and isinstance(instance, Instance) and (error := instance.index_error()):
+            # The jobs still run, and all instances would report this at once, so it doesn't affect `ready`.
+            problem = f"the list of jobs can't be saved, so status() and list_jobs() may omit jobs: {error}"
+            return replace(health, problems=(*health.problems, problem))
+        return health
 
     async def remove(self, name: str) -> None:
         """Remove a job from this instance. If another instance still defines the job, that instance takes it over.
