@@ -2,7 +2,7 @@
 
 import enum
 
-from aioelect import AioelectError, ConfigurationError, StoreRejected, StoreUnavailable
+from aioelect import AioelectError, ConfigurationError, StoreRejected, StoreUnavailable, UnknownJob
 
 
 class Exit(enum.IntEnum):
@@ -23,7 +23,7 @@ class Exit(enum.IntEnum):
 def exit_code(error: AioelectError) -> Exit:
     """Return the exit code for an error that a command has not handled itself."""
     match error:
-        case ConfigurationError():
+        case ConfigurationError() | UnknownJob():
             return Exit.USAGE
         case StoreUnavailable():
             return Exit.UNAVAILABLE

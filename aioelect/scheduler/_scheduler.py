@@ -121,7 +121,7 @@ class Scheduler(JobControl, Service):
         is removed even if this call is cancelled. The call waits up to 2 s for the store.
 
         Raises:
-            ConfigurationError: this instance has no such job.
+            UnknownJob: this instance has no such job.
             UsageError: the scheduler is running in another event loop.
         """
         instance = self._running_instance()

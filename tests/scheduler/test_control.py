@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from redis.asyncio import Redis
 
-from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable, UsageError
+from aioelect import ConfigurationError, Run, Scheduler, StillRunning, StoreUnavailable, UnknownJob, UsageError
 from aioelect.scheduler import list_schedulers
 from aioelect.testing import Faults
 from support.servers import Server
@@ -43,12 +43,15 @@ async def test_status_reads_only_the_chosen_jobs() -> None:
     assert list(await outsider.status(["work"])) == ["work"]
 
 
-@pytest.mark.parametrize(("names", "message"), [(["wrok"], "did you mean 'work'"), ("work", "a list of job names")])
+@pytest.mark.parametrize(
+    ("names", "error", "message"),
+    [(["wrok"], UnknownJob, "did you mean 'work'"), ("work", ConfigurationError, "a list of job names")],
+)
 @from_midnight
-async def test_status_rejects_invalid_names(names: list[str] | str, message: str) -> None:
+async def test_status_rejects_invalid_names(names: list[str] | str, error: type[Exception], message: str) -> None:
     shop = Shop()
     await shop.run_for(1)
-    with pytest.raises(ConfigurationError, match=message):
+    with pytest.raises(error, match=message):
         await Scheduler(shop.store, "shop").status(names)
 
 
@@ -106,7 +109,7 @@ async def test_run_requests_that_are_still_pending_are_merged() -> None:
         assert shop.dues == [20]
         await asyncio.sleep(100)
     assert shop.dues == [20, 22, 100]
-    with pytest.raises(ConfigurationError, match="no job 'wrok'"):
+    with pytest.raises(UnknownJob, match="no job 'wrok'"):
         await outsider.request_run("wrok")
 
 
@@ -145,7 +148,7 @@ async def test_a_naive_or_future_due_time_is_rejected(due: datetime) -> None:
 async def test_a_misspelled_job_name_suggests_the_closest_match_and_changes_nothing(method: str) -> None:
     shop = Shop()
     await shop.run_for(1)
-    with pytest.raises(ConfigurationError, match="did you mean 'work'"):
+    with pytest.raises(UnknownJob, match="did you mean 'work'"):
         await getattr(Scheduler(shop.store, "shop"), method)("wrok")
     assert await shop.store.read_record("job:shop:wrok", timeout=1) is None
 

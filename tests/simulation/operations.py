@@ -4,14 +4,14 @@ import asyncio
 import math
 from contextlib import suppress
 
-from aioelect import ConfigurationError, Scheduler, StillRunning, StoreUnavailable
+from aioelect import Scheduler, StillRunning, StoreUnavailable, UnknownJob
 from simulation.cluster import Cluster
 from simulation.instance import make_store
 from simulation.network import Process
 from simulation.workloads import CONTROLLED_JOB, RESCHEDULED_JOB
 
 # The job is unknown until an instance has created its record, and again after the store has lost its data.
-_EXPECTED_ERRORS = StoreUnavailable, ConfigurationError
+_EXPECTED_ERRORS = StoreUnavailable, UnknownJob
 
 
 class Operator:
