@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aioelect import ConfigurationError, Partition, Partitions, StoreUnavailable
+from aioelect import ConfigurationError, Partition, Partitions, StoreUnavailable, UsageError
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, ignore_cancellation, stopwatch
@@ -280,6 +280,13 @@ async def test_cancelling_all_tasks_after_stop_waits_for_the_consumers() -> None
 async def test_consumer_must_be_an_async_function() -> None:
     with pytest.raises(ConfigurationError, match="async def"):
         await Partitions(MemoryStore(), "a", count=2).run(repr)  # type: ignore[arg-type]
+
+
+@virtual_time
+async def test_async_with_names_the_method_that_takes_the_consumer() -> None:
+    with pytest.raises(UsageError, match=r"running\(consume\)"):
+        async with Partitions(MemoryStore(), "a", count=2):  # type: ignore[attr-defined]
+            pass
 
 
 @pytest.mark.parametrize("later", [5, 100])

@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from types import TracebackType
 from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
@@ -142,6 +143,18 @@ class Scheduler(JobControl, Service):
         instance = self._new_instance()
         await self._run(instance, instance.run)
 
+    async def __aenter__(self) -> Self:
+        """Start the jobs in the background. `async with scheduler` is the same as `async with scheduler.running()`."""
+        instance = self._new_instance()
+        self._start(instance, instance.run)
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Stop as on exit from `running()`."""
+        await self._stop_and_wait(exc)
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
         """Run the jobs in the background during an `async with` block.
@@ -150,9 +163,7 @@ class Scheduler(JobControl, Service):
         are then cancelled and awaited. If the block itself is cancelled, there is no grace period. If the store rejects
         the first request, your application continues without its jobs. The log and `health()` report the reason.
         """
-        instance = self._new_instance()
-        self._start(instance, instance.run)
-        async with self._stop_on_exit():
+        async with self:
             yield self
 
     def _put(self, job: Job) -> None:
