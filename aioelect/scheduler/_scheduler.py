@@ -134,6 +134,8 @@ class Scheduler(JobControl, Service):
     async def run(self) -> None:
         """Run the jobs until `stop()` is called. Exceptions in jobs are logged and recorded, but not raised.
 
+        `stop()` returns immediately, unlike that of `blocking.Scheduler`. It is this call that waits for the jobs.
+
         Cancelling this call cancels the running jobs immediately. The cancellation is raised after their locks have
         been released.
 
