@@ -64,7 +64,7 @@ class Watchers:
         """Call `hint` whenever the key may have changed, for the duration of the `with` block.
 
         Pass `waiting=True` if the caller is waiting to acquire a lock. While the stream is down, such callers are
-        notified on every poll. Other watchers are notified every 2 s, and if there are more than eight of them, they are
+        notified on every poll. Other watchers are notified every 2 s. If there are more than eight of them, they are
         told to take turns, at four per second.
         """
         self._hints.setdefault(key, []).append((hint, waiting))
