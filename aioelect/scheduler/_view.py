@@ -33,12 +33,16 @@ class Version(NamedTuple):
 class View:
     """Reads and writes the record of one job, and reports its changes as events.
 
+    Other objects may read the attributes, but only this class changes them.
+
     Args:
         on_missing: called when the record has to be created or restored.
 
     Attributes:
         settings: the settings of the job's lock.
         latest: the last version that was seen in the store, or None if the job has never been seen there.
+        removed: whether the job has been removed from this instance.
+        was_candidate: whether this instance has ever been responsible for the job.
     """
 
     def __init__(
@@ -61,6 +65,16 @@ class View:
     def is_candidate(self) -> bool:
         """Whether this instance is responsible for the job, either as the one that runs it or as the backup."""
         return self.latest is not None and self._me in self.latest.record.candidates
+
+    def replace_job(self, job: Job) -> None:
+        """Use a new definition of the job."""
+        self.job = job
+
+    def close(self, *, removed: bool = False) -> None:
+        """Stop watching the record, and report that this instance is no longer responsible for the job."""
+        self.removed |= removed
+        self.watch(None)
+        self._report_unscheduled()
 
     def seconds_until_due(self, record: Record) -> float:
         """Return the seconds until this instance should acquire the job's lock."""
@@ -108,8 +122,7 @@ class View:
             self._reported = event
             self.settings.emit(event)
 
-    def report_unscheduled(self) -> None:
-        """Emit `JobUnscheduled` if this instance had reported that it is responsible for the job."""
+    def _report_unscheduled(self) -> None:
         if self._reported:
             self._reported = None
             self.settings.emit(JobUnscheduled(self.settings.name, "job", self.scheduler, self.job.name))
@@ -122,7 +135,7 @@ class View:
             self.was_candidate = True
             self.report_scheduled(version.record)
         else:
-            self.report_unscheduled()
+            self._report_unscheduled()
         if problem := _rules.clock_problem(version.record, utc_now()):
             log_throttled(self.settings.traffic, "clock", logging.WARNING, "%s: %s", self.settings.name, problem)
         return version
