@@ -73,8 +73,7 @@ class Instance:
 
     def terms(self) -> list[LockTerm]:
         """Return the terms of the running jobs. One that overran because of the store is left out."""
-        runners = self._shared.runners.copy()
-        return [term for each in runners if (term := each.term) and not (term.overran and each.waits_for_store)]
+        return [term for runner in self._shared.runners.copy() if (term := runner.term)]
 
     def store_error(self) -> StoreError | None:
         """Return the error of the last membership request, or else an error that keeps a job from running."""
