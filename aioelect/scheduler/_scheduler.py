@@ -2,7 +2,9 @@
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
+from types import TracebackType
 from typing import Self
 
 from aioelect._arguments import StoreLike, make_settings
@@ -13,6 +15,7 @@ from aioelect._core.settings import TokenSource
 from aioelect._util import validation
 from aioelect._util.validation import Duration
 from aioelect.events import Listener
+from aioelect.health import Health
 from aioelect.scheduler._control import JobControl, unknown_job
 from aioelect.scheduler._instance import Instance
 from aioelect.scheduler._job import Job, Middleware
@@ -102,6 +105,15 @@ class Scheduler(JobControl, Service):
     def __repr__(self) -> str:
         return f"<Scheduler {self._settings.name!r} jobs={len(self._jobs)}>"
 
+    def health(self) -> Health:
+        """Return the state for liveness and readiness probes. This method does no I/O, and is thread-safe."""
+        health, instance = super().health(), self._activity
+        if health.running and isinstance(instance, Instance) and (error := instance.index_error()):
+            # The jobs still run, and all instances would report this at once, so it doesn't affect `ready`.
+            problem = f"the list of jobs can't be saved, so status() and list_jobs() may omit jobs: {error}"
+            return replace(health, problems=(*health.problems, problem))
+        return health
+
     async def remove(self, name: str) -> None:
         """Remove a job from this instance. If another instance still defines the job, that instance takes it over.
 
@@ -110,7 +122,7 @@ class Scheduler(JobControl, Service):
         is removed even if this call is cancelled. The call waits up to 2 s for the store.
 
         Raises:
-            ConfigurationError: this instance has no such job.
+            UnknownJob: this instance has no such job.
             UsageError: the scheduler is running in another event loop.
         """
         instance = self._running_instance()
@@ -122,6 +134,8 @@ class Scheduler(JobControl, Service):
     async def run(self) -> None:
         """Run the jobs until `stop()` is called. Exceptions in jobs are logged and recorded, but not raised.
 
+        `stop()` returns immediately, unlike that of `blocking.Scheduler`. It is this call that waits for the jobs.
+
         Cancelling this call cancels the running jobs immediately. The cancellation is raised after their locks have
         been released.
 
@@ -131,6 +145,18 @@ class Scheduler(JobControl, Service):
         instance = self._new_instance()
         await self._run(instance, instance.run)
 
+    async def __aenter__(self) -> Self:
+        """Start the jobs in the background. `async with scheduler` is the same as `async with scheduler.running()`."""
+        instance = self._new_instance()
+        self._start(instance, instance.run)
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Stop as on exit from `running()`."""
+        await self._stop_and_wait(exc)
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
         """Run the jobs in the background during an `async with` block.
@@ -139,9 +165,7 @@ class Scheduler(JobControl, Service):
         are then cancelled and awaited. If the block itself is cancelled, there is no grace period. If the store rejects
         the first request, your application continues without its jobs. The log and `health()` report the reason.
         """
-        instance = self._new_instance()
-        self._start(instance, instance.run)
-        async with self._stop_on_exit():
+        async with self:
             yield self
 
     def _put(self, job: Job) -> None:
