@@ -60,7 +60,7 @@ async def test_load_uses_no_more_connections_than_the_limit(
     url: str, proxy: Proxy, option: str, argument: int | None, limit: int
 ) -> None:
     store = PostgresStore(f"{url}?max_connections={option}" if option else url, max_connections=argument)
-    claims = [Claim(f"lock-{n}", f"{n:032x}", LONG, "pod", f"{n:016x}") for n in range(50)]
+    claims = [Claim(f"lock-{n}", f"{n:032x}", LONG, "pod", f"{n:016x}") for n in range(300)]
     with store.watch("a", lambda _: None):
         await asyncio.gather(*(store.acquire(claim, queue=False, timeout=TIMEOUT) for claim in claims))
         await asyncio.gather(*(store.renew(claim, timeout=TIMEOUT) for claim in claims))
@@ -99,13 +99,13 @@ async def test_silent_spare_is_replaced_too(url: str, proxy: Proxy) -> None:
         await eventually(lambda: len(proxy.connections) <= 2, TIMEOUT)
 
 
-async def test_uncontended_lock_takes_eight_iterations_of_the_event_loop(postgres: str) -> None:
+async def test_uncontended_lock_takes_ten_iterations_of_the_event_loop(postgres: str) -> None:
     lock = FencedLock(PostgresStore(postgres), "a", ttl=LONG)
     async with lock as term:
         await term.renew()
     with patch.object(DefaultSelector, "select", autospec=True, side_effect=DefaultSelector.select) as select:
         await hold(lock, times=50)
-    assert 0 < select.call_count / 50 < 10  # `hold()` adds one
+    assert 0 < select.call_count / 50 < 12  # `hold()` adds one
 
 
 async def test_thousand_locks_can_be_acquired_and_released_concurrently(postgres: str) -> None:

@@ -1,0 +1,226 @@
+"""Requests that are made together share a statement and a commit, but not their failures."""
+
+import asyncio
+import os
+import secrets
+import signal
+from collections.abc import AsyncIterator, Callable, Iterator
+
+import asyncpg
+import pytest
+
+from aioelect import StoreRejected
+from aioelect.stores import Claim, Granted, Held, PostgresStore
+from support.pgbouncer import pgbouncer, via
+from support.postgres import Postgres, execute, hanging
+from support.proxy import Proxy
+from support.wait import eventually
+
+TIMEOUT = 30
+
+
+@pytest.fixture(params=["direct", "pgbouncer"])
+def url(postgres: str, request: pytest.FixtureRequest) -> Iterator[str]:
+    """The URL of a database that has the schema."""
+    execute(postgres, PostgresStore(postgres).ddl)
+    if request.param == "direct":
+        yield postgres
+    else:
+        with pgbouncer(postgres, 4) as pooled:
+            yield pooled
+
+
+@pytest.fixture
+async def proxy(shared_postgres: Postgres) -> AsyncIterator[Proxy]:
+    async with Proxy(shared_postgres, raw=True) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+async def admin(postgres: str) -> AsyncIterator[asyncpg.Connection]:
+    connection = await asyncpg.connect(postgres)
+    yield connection
+    await connection.close()
+
+
+def new_claim(name: str) -> Claim:
+    return Claim(name, secrets.token_hex(16), 300, "pod", secrets.token_hex(8))
+
+
+def acquire(store: PostgresStore, claim: Claim | str) -> asyncio.Task[Granted | Held]:
+    claim = new_claim(claim) if isinstance(claim, str) else claim
+    return asyncio.create_task(store.acquire(claim, queue=True, timeout=TIMEOUT))
+
+
+async def granted(*attempts: asyncio.Task[Granted | Held]) -> bool:
+    return all(isinstance(answer, Granted) for answer in await asyncio.gather(*attempts))
+
+
+def held(url: str) -> str:
+    """Return the names of the locks that have an owner, as one string."""
+    return "".join(
+        name for (name,) in execute(url, "SELECT name FROM aioelect.locks WHERE owner IS NOT NULL ORDER BY 1")
+    )
+
+
+async def test_requests_of_all_kinds_share_a_round_trip(postgres: str, proxy: Proxy) -> None:
+    store = PostgresStore(via(postgres, proxy.port))
+    ending = new_claim("lock-z")
+    assert await granted(acquire(store, ending), acquire(store, "lock-y"))
+    for name in "old", "kept":
+        await store.write_record(name, name, expected=None, timeout=TIMEOUT)
+    proxy.commands.clear()
+    released, denial, holder, grant, *records = await asyncio.gather(
+        store.release(ending, timeout=TIMEOUT),
+        store.acquire(new_claim("lock-y"), queue=False, timeout=TIMEOUT),
+        store.holder("lock-x", timeout=TIMEOUT),
+        store.acquire(new_claim("lock-w"), queue=False, timeout=TIMEOUT),
+        store.read_record("kept", timeout=TIMEOUT),
+        store.write_record("kept", "new", expected="other", timeout=TIMEOUT),
+        store.delete_record("old", expected="old", timeout=TIMEOUT),
+    )
+    assert (released, type(denial), holder, type(grant), records) == (True, Held, None, Granted, ["kept", False, True])
+    assert sum(b"operation" in command.args[0] for command in proxy.commands) == 1
+
+
+async def test_batch_has_too_few_requests_to_overflow_the_subtransaction_cache(postgres: str, proxy: Proxy) -> None:
+    store = PostgresStore(via(postgres, proxy.port))
+    assert await granted(*(acquire(store, str(n)) for n in range(200)))
+    assert 1 < max(command.args[0].count(b'"acquire"') for command in proxy.commands) < 64
+
+
+@pytest.mark.parametrize("default", ["on", "off"])
+async def test_confirmed_write_survives_a_crash_whatever_is_in_its_batch(
+    make_postgres: Callable[..., Postgres], default: str
+) -> None:
+    server = make_postgres(synchronous_commit=default, autovacuum="off")
+    writes = [  # each with a query that returns a row if the write has survived
+        (lambda: acquire(store, "m"), "locks WHERE name = 'm'"),
+        (lambda: store.write_record("m", "", expected=None, timeout=TIMEOUT), "records"),
+        (lambda: store.renew(longer, timeout=TIMEOUT), "locks WHERE expires > now() + interval '1 hour'"),
+    ]
+    for number, (write, rows) in enumerate(writes):
+        store = PostgresStore(server.url)
+        claims = [new_claim(f"{letter}{number}") for letter in "abxyz"]
+        assert await granted(*(acquire(store, claim) for claim in claims))
+        first, taken, lost, last, longer = *claims[:4], claims[4]._replace(ttl=7200)
+        # Without this process, the log reaches the disk only if a commit waits for it.
+        [(writer,)] = execute(server.url, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
+        with hanging(writer):
+            # The requests run in the order of their names, so the write is between those that need no disk.
+            others = [store.release(claim, timeout=TIMEOUT) for claim in (first, last)]
+            await asyncio.gather(*others, acquire(store, taken.name), write(), acquire(store, longer.name))
+            assert await store.release(lost, timeout=TIMEOUT)
+            os.kill(writer, signal.SIGKILL)
+            server.crash()
+        await store.aclose()
+        server.start()
+        assert execute(server.url, f"SELECT 1 FROM aioelect.{rows}")
+        assert lost.name in held(server.url)  # the crash has lost what didn't wait for the disk
+
+
+@pytest.mark.parametrize("missing", [300, 5], ids=["within the requests", "before the Sync message"])
+@pytest.mark.parametrize("renewing", [False, True], ids=["acquisitions", "renewals"])
+async def test_network_failure_between_two_packets_leaves_no_row_locked(
+    postgres: str, proxy: Proxy, missing: int, renewing: bool
+) -> None:
+    def cut_short(data: bytes) -> bytes:
+        if b"lock-" not in data:
+            return data
+        proxy.black_hole()
+        return data[:-missing]
+
+    store = PostgresStore(via(postgres, proxy.port))
+    claims = [new_claim(f"lock-{n}") for n in range(20)]
+    assert await granted(*(acquire(store, claim) for claim in claims))
+    assert await store.renew(claims[0], timeout=TIMEOUT)
+    [(before,)] = execute(postgres, "SELECT now()")
+    proxy.rewrite = cut_short
+    batch = asyncio.gather(*(store.renew(c, timeout=TIMEOUT) if renewing else acquire(store, c) for c in claims))
+    await eventually(lambda: not proxy.open.is_set(), TIMEOUT)
+    if missing == 5:
+        waiting = (
+            "SELECT 1 FROM pg_stat_activity WHERE query ~ '^CALL' AND query_start > %s AND wait_event = 'ClientRead'"
+        )
+        await eventually(lambda: execute(postgres, waiting, before), TIMEOUT)
+    assert len(execute(postgres, "SELECT name FROM aioelect.locks FOR UPDATE NOWAIT")) == 20
+    assert not batch.done()
+    batch.cancel()
+    await store.aclose()
+    await asyncio.gather(batch, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["INSERT INTO aioelect.locks (name) VALUES ('b'), ('d')", "SELECT FROM aioelect.locks FOR UPDATE"],
+    ids=["new rows", "existing rows"],
+)
+async def test_locked_rows_delay_only_their_own_requests(url: str, admin: asyncpg.Connection, statement: str) -> None:
+    if statement.startswith("SELECT"):
+        await admin.execute("INSERT INTO aioelect.locks (name, expires) VALUES ('b', now()), ('d', now())")
+    await admin.execute(f"BEGIN; {statement}")
+    store = PostgresStore(url)
+    a, b, c, d, e = (acquire(store, name) for name in "abcde")
+    assert await granted(a, c, e)
+    assert await granted(acquire(store, "f"))
+    assert not b.done() and not d.done()
+    await admin.execute("ROLLBACK")
+    assert await granted(b, d)
+
+
+async def test_failing_requests_fail_alone(url: str, postgres: str) -> None:
+    execute(postgres, "ALTER TABLE aioelect.locks ADD CHECK (name <> 'b' OR owner IS NULL)")
+    store = PostgresStore(url)
+    a, refused, c, unstorable, e = (acquire(store, name) for name in ["a", "b", "c", "d\0", "e"])
+    assert await granted(a, c, e)
+    with pytest.raises(StoreRejected, match=r"'b' \(23514"):
+        await refused
+    with pytest.raises(StoreRejected, match="22P05"):
+        await unstorable
+    assert execute(postgres, "SELECT name FROM aioelect.locks ORDER BY 1") == [("a",), ("c",), ("e",)]
+
+
+async def test_cancelled_request_is_not_sent_and_does_not_affect_its_batch(postgres: str, proxy: Proxy) -> None:
+    store = PostgresStore(via(postgres, proxy.port))
+    assert await granted(acquire(store, "a"))
+    sent = [acquire(store, name) for name in "bc"]
+    request = proxy.request(lambda command: b'"acquire"' in command.args[0]).hold()
+    await request.reached()
+    queued = [acquire(store, name) for name in "de"]
+    await asyncio.sleep(0)
+    sent[0].cancel()
+    queued[0].cancel()
+    request.release()
+    assert await granted(sent[1], queued[1])
+    assert held(postgres) == "abce"
+
+
+async def test_request_is_sent_after_all_others_of_its_batch_were_cancelled(url: str, postgres: str) -> None:
+    store = PostgresStore(url)
+    cancelled = acquire(store, "a")
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    assert await granted(acquire(store, "b"))
+    assert held(postgres) == "b"
+
+
+async def test_batches_that_wait_for_each_other_do_not_deadlock(url: str, postgres: str) -> None:
+    # Each batch acquires one lock, waits until the other batch has done so too, and then needs the other's row. The
+    # semaphore "s" makes that possible, since its row "s#0" comes after "s!", although its name comes first.
+    execute(
+        postgres,
+        """
+        CREATE SEQUENCE arrivals;
+        CREATE FUNCTION meet() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM nextval('arrivals');
+            WHILE (SELECT last_value FROM arrivals) < 2 LOOP PERFORM pg_sleep(0.001); END LOOP;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER meet AFTER INSERT ON aioelect.locks FOR EACH ROW EXECUTE FUNCTION meet();
+        """,
+    )
+    one, other = PostgresStore(url), PostgresStore(url)
+    permit = one.any_permit(1).acquire(new_claim("s"), queue=False, timeout=TIMEOUT)
+    answers = await asyncio.gather(permit, acquire(one, "s!"), acquire(other, "s!"), acquire(other, "s#0"))
+    assert sum(isinstance(answer, Granted) for answer in answers) == 2
+    assert held(postgres) == "s!s#0"
