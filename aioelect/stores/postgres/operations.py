@@ -14,7 +14,7 @@ from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.errors import from_server, translated
 
 # Each request is a subtransaction. From 64 on, they overflow a cache of the server, which slows down all its sessions.
-_BATCH_SIZE = 60
+BATCH_SIZE = 60
 _FIRST_PAUSE = 0.02
 
 _Reply = dict[str, Any]
@@ -33,7 +33,7 @@ class Operations:
     def __init__(self, database: Database, query: str) -> None:
         self._database = database
         self._query = query
-        self._batcher = Batcher(database.pool.run, self._send, database.background, _BATCH_SIZE)
+        self._batcher = Batcher(database.pool.run, self._send, database.background, BATCH_SIZE)
         self._in_flight: dict[asyncio.Task[object], dict[object, float]] = {}  # when each owner's request times out
 
     async def call(self, operation: str, name: str, arguments: Mapping[str, object], timeout: float) -> Any:
