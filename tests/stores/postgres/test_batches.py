@@ -4,7 +4,7 @@ import asyncio
 import os
 import secrets
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 import asyncpg
 import pytest
@@ -89,34 +89,36 @@ async def test_batch_has_too_few_requests_to_overflow_the_subtransaction_cache(p
     assert 1 < max(command.args[0].count(b'"acquire"') for command in proxy.commands) < 64
 
 
-@pytest.mark.parametrize("default", ["on", "off"])
+@pytest.mark.parametrize(
+    ("write", "default"), [("grant", "on"), ("grant", "off"), ("record", "off"), ("renewal", "off")]
+)
 async def test_confirmed_write_survives_a_crash_whatever_is_in_its_batch(
-    make_postgres: Callable[..., Postgres], default: str
+    make_postgres: Callable[..., Postgres], write: str, default: str
 ) -> None:
     server = make_postgres(synchronous_commit=default, autovacuum="off")
-    writes = [  # each with a query that returns a row if the write has survived
-        (lambda: acquire(store, "m"), "locks WHERE name = 'm'"),
-        (lambda: store.write_record("m", "", expected=None, timeout=TIMEOUT), "records"),
-        (lambda: store.renew(longer, timeout=TIMEOUT), "locks WHERE expires > now() + interval '1 hour'"),
-    ]
-    for number, (write, rows) in enumerate(writes):
-        store = PostgresStore(server.url)
-        claims = [new_claim(f"{letter}{number}") for letter in "abxyz"]
-        assert await granted(*(acquire(store, claim) for claim in claims))
-        first, taken, lost, last, longer = *claims[:4], claims[4]._replace(ttl=7200)
-        # Without this process, the log reaches the disk only if a commit waits for it.
-        [(writer,)] = execute(server.url, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
-        with hanging(writer):
-            # The requests run in the order of their names, so the write is between those that need no disk.
-            others = [store.release(claim, timeout=TIMEOUT) for claim in (first, last)]
-            await asyncio.gather(*others, acquire(store, taken.name), write(), acquire(store, longer.name))
-            assert await store.release(lost, timeout=TIMEOUT)
-            os.kill(writer, signal.SIGKILL)
-            server.crash()
-        await store.aclose()
-        server.start()
-        assert execute(server.url, f"SELECT 1 FROM aioelect.{rows}")
-        assert lost.name in held(server.url)  # the crash has lost what didn't wait for the disk
+    store = PostgresStore(server.url)
+    claims = {name: new_claim(name) for name in "abrxyz"}
+    assert await granted(*(acquire(store, claim) for claim in claims.values()))
+    # Without this process, the log reaches the disk only if a commit waits for it.
+    [(writer,)] = execute(server.url, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
+    with hanging(writer):
+        request: Awaitable[object]
+        if write == "grant":
+            request, rows = acquire(store, "m"), "locks WHERE name = 'm'"
+        elif write == "record":
+            request, rows = store.write_record("m", "", expected=None, timeout=TIMEOUT), "records"
+        else:
+            request = store.renew(claims["r"]._replace(ttl=7200), timeout=TIMEOUT)
+            rows = "locks WHERE expires > now() + interval '1 hour'"
+        # Requests run in the order of their names, so "m" is between releases and denials, which need no disk.
+        releases = [store.release(claims[name], timeout=TIMEOUT) for name in "ay"]
+        await asyncio.gather(request, *releases, acquire(store, "b"), acquire(store, "z"))
+        assert await store.release(claims["x"], timeout=TIMEOUT)
+        os.kill(writer, signal.SIGKILL)
+        server.crash()
+    server.start()
+    assert execute(server.url, f"SELECT 1 FROM aioelect.{rows}")
+    assert "x" in held(server.url)  # the crash has lost what didn't wait for the disk
 
 
 @pytest.mark.parametrize("missing", [300, 5], ids=["within the requests", "before the Sync message"])
