@@ -9,7 +9,9 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from functools import cache
 from pathlib import Path
 from typing import cast
+from urllib.parse import urlsplit
 
+import asyncmy
 import asyncpg
 import coredis
 import coredis.patterns.lock
@@ -34,6 +36,7 @@ Connected = AbstractAsyncContextManager[MakeLock]
 HOST = "127.0.0.1"
 TTL = 15
 _CONNECTIONS = 50  # with 1,000 tasks, redis-py is faster with 50 than with 10, 20, 100 or no limit
+_SQL_CONNECTIONS = 10  # the default size of the pools of asyncpg and asyncmy
 
 
 def _client(port: int, tasks: int) -> Redis:
@@ -106,32 +109,71 @@ async def _filelock(folder: Path) -> AsyncIterator[MakeLock]:
 
 
 @asynccontextmanager
-async def _lease_table(url: str) -> AsyncIterator[MakeLock]:
-    """The lock that people write themselves: one statement to acquire, and one to release. It serves one task."""
+async def _postgres_lease_table(url: str) -> AsyncIterator[MakeLock]:
+    """The lock that people write themselves: one statement to acquire, and one to release."""
     create = "CREATE TABLE IF NOT EXISTS leases (name text PRIMARY KEY, owner text, expires_at timestamptz)"
     acquire = """
         INSERT INTO leases VALUES ($1, $2, now() + $3 * interval '1 second')
         ON CONFLICT (name) DO UPDATE SET owner = $2, expires_at = excluded.expires_at WHERE leases.expires_at < now()
         RETURNING true
     """
-    connection = await asyncpg.connect(url)
-    await connection.execute(create)
 
     @asynccontextmanager
     async def hold(name: str, ttl: int) -> AsyncIterator[None]:
         owner = secrets.token_hex(16)
-        while not await connection.fetchval(acquire, name, owner, ttl):  # noqa: ASYNC110 - such a lock has to poll
+        while not await pool.fetchval(acquire, name, owner, ttl):  # noqa: ASYNC110 - such a lock has to poll
             await asyncio.sleep(0.1)
         yield
-        await connection.execute("DELETE FROM leases WHERE name = $1 AND owner = $2", name, owner)
+        await pool.execute("DELETE FROM leases WHERE name = $1 AND owner = $2", name, owner)
 
-    yield hold
-    await connection.close()
+    async def no_reset(_connection: asyncpg.Connection) -> None:
+        """By default, the pool would spend another round trip on resetting a connection after each statement."""
+
+    async with asyncpg.create_pool(url, min_size=_SQL_CONNECTIONS, max_size=_SQL_CONNECTIONS, reset=no_reset) as pool:
+        await pool.execute(create)
+        yield hold
+
+
+@asynccontextmanager
+async def _mysql_lease_table(url: str) -> AsyncIterator[MakeLock]:
+    """The same lock for MySQL, which reports no affected row if the lock is held."""
+    create = "CREATE TABLE IF NOT EXISTS leases (name varchar(200) PRIMARY KEY, owner char(32), expires_at datetime(6))"
+    acquire = """
+        INSERT INTO leases VALUES (%(name)s, %(owner)s, NOW(6) + INTERVAL %(ttl)s SECOND)
+        ON DUPLICATE KEY UPDATE owner = IF(expires_at < NOW(6), %(owner)s, owner),
+            expires_at = IF(owner = %(owner)s, NOW(6) + INTERVAL %(ttl)s SECOND, expires_at)
+    """
+
+    async def execute(statement: str, **arguments: object) -> int:
+        async with pool.acquire() as connection, connection.cursor() as cursor:
+            return int(await cursor.execute(statement, arguments))
+
+    @asynccontextmanager
+    async def hold(name: str, ttl: int) -> AsyncIterator[None]:
+        owner = secrets.token_hex(16)
+        while not await execute(acquire, name=name, owner=owner, ttl=ttl):  # noqa: ASYNC110 - such a lock has to poll
+            await asyncio.sleep(0.1)
+        yield
+        await execute("DELETE FROM leases WHERE name = %(name)s AND owner = %(owner)s", name=name, owner=owner)
+
+    parts = urlsplit(url)
+    async with asyncmy.create_pool(
+        _SQL_CONNECTIONS,
+        _SQL_CONNECTIONS,
+        host=HOST,
+        port=parts.port,
+        user="root",
+        database=parts.path[1:],
+        autocommit=True,
+    ) as pool:
+        await execute("SET sql_notes = 0; " + create)  # asyncmy would log that the table exists
+        yield hold
 
 
 BLOCKING_LIBRARIES = {"aioelect": _aioelect_blocking, "redis-py": _redis_py_blocking}
 FILE_LIBRARIES: dict[str, Callable[[Path], Connected]] = {"aioelect": _aioelect_sqlite, "filelock": _filelock}
-POSTGRES_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _lease_table}
+POSTGRES_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _postgres_lease_table}
+MYSQL_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _mysql_lease_table}
 LIBRARIES = {
     "aioelect": _aioelect,
     "redis-py": _redis_py,

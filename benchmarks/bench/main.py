@@ -28,6 +28,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "blocking": throughput.blocking,
     "sqlite": throughput.sqlite,
     "postgres": throughput.postgres,
+    "mysql": throughput.mysql,
     "waits": throughput.waits,
     "overload": overload.overload,
     "handover": latency.hand_over,
@@ -41,7 +42,8 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "deploy": fleet.deploy,
     "kubernetes": kubernetes.hand_over,
 }
-PROGRAMS = {"postgres": "postgres", "kubernetes": "kube-apiserver"}  # the cases that need `make servers`
+# The cases that need `make servers`.
+PROGRAMS = {"postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apiserver"}
 
 
 def main() -> None:

@@ -3,8 +3,9 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -20,11 +21,13 @@ from bench.libraries import (
     FILE_LIBRARIES,
     HOST,
     LIBRARIES,
+    MYSQL_LIBRARIES,
     POSTGRES_LIBRARIES,
     TTL,
     Connected,
     connect,
 )
+from support.mysql import Mysql
 from support.postgres import Postgres
 from support.servers import Server
 
@@ -120,18 +123,22 @@ def sqlite(quick: bool) -> Rows:
 def postgres(quick: bool) -> Rows:
     """PostgreSQL.
 
-    A single task repeatedly acquires and releases an uncontended lock. The lease table is the least that can work: one
-    INSERT and one DELETE on an asyncpg connection, without timeouts, renewal or tokens. The server has `fsync` off.
+    Each task repeatedly acquires and releases its own lock. The lease table is one INSERT and one DELETE through an
+    asyncpg pool of ten connections, without timeouts, renewal or tokens. The server has `fsync` on. Target: 0.8 times
+    the throughput of the lease table with one task, and 1.0 times with 100 tasks, with the server 1 ms away.
     """
-    yield _header("lease table")
-    with Postgres() as server, relay(server.port, 0.001) as far_port:
-        for place, port in ("1 ms away", far_port), ("loopback", server.port):
-            url = server.url.replace(str(server.port), str(port))
-            measures = {
-                library: partial(_measure, partial(open_, url), _ONE_TASK)
-                for library, open_ in POSTGRES_LIBRARIES.items()
-            }
-            yield from _compare(place, measures, "lease table", quick)
+    with Postgres(fsync="on") as server:
+        yield from _on_database(server, POSTGRES_LIBRARIES, quick)
+
+
+def mysql(quick: bool) -> Rows:
+    """MySQL.
+
+    Each task repeatedly acquires and releases its own lock. The lease table is one INSERT and one DELETE through an
+    asyncmy pool of ten connections. The server flushes its redo log and its binary log at each commit.
+    """
+    with Mysql("mysql-8.0", innodb_flush_method="fsync", innodb_flush_log_at_trx_commit=1, sync_binlog=1) as server:
+        yield from _on_database(server, MYSQL_LIBRARIES, quick)
 
 
 def waits(quick: bool) -> Rows:
@@ -160,11 +167,21 @@ def _on_redis(load: _Load, quick: bool) -> Rows:
             yield from _compare(place, measures, "redis-py", quick)
 
 
+def _on_database(server: Postgres | Mysql, libraries: Mapping[str, Callable[[str], Connected]], quick: bool) -> Rows:
+    yield "tasks", *_header("lease table")
+    with relay(server.port, 0.001) as far_port:
+        for count, (place, port) in product((1, 100), [("1 ms away", far_port), ("loopback", server.port)]):
+            url, load = server.url.replace(str(server.port), str(port)), _Load(1, count, one_name=False)
+            measures = {name: partial(_measure, partial(open_, url), load) for name, open_ in libraries.items()}
+            for row in _compare(place, measures, "lease table", quick):
+                yield str(count), *row
+
+
 def _header(baseline: str) -> tuple[str, ...]:
     return "server", "library", "locks/s", f"relative to {baseline}", "longest wait"
 
 
-def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick: bool) -> Rows:
+def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick: bool) -> Iterator[tuple[str, ...]]:
     slices = _take_turns(measures, _QUICK if quick else _FULL)
     for library, own in slices.items():
         ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices[baseline], strict=True))
