@@ -52,9 +52,9 @@ class _EachPermit:
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         return await self._store.renew(_for_permit(claim, self._permit(claim)), timeout=timeout)
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         releasing = self._store.release(
-            _for_permit(claim, self._permit(claim)), again=again, keep=keep, timeout=timeout
+            _for_permit(claim, self._permit(claim)), keep_place=keep_place, hold_for=hold_for, timeout=timeout
         )
         held, _ = await asyncio.gather(releasing, self._leave_other_queues(claim, timeout))
         return held

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from aioelect._core.retry import Retry
+from aioelect._core.backoff import Backoff
 from aioelect._util.cancel import Interrupter
 from aioelect._util.tasks import Alarm
 from aioelect.errors import StoreError
@@ -22,8 +22,8 @@ class Poller:
     called again after a backoff.
     """
 
-    def __init__(self, retry: Retry) -> None:
-        self.retry = retry
+    def __init__(self, backoff: Backoff) -> None:
+        self.backoff = backoff
         self._interrupter = Interrupter(_GRACE)
         self._alarm = Alarm()
         self._alarm.wake_within(0)
@@ -55,6 +55,6 @@ class Poller:
         try:
             self.wake(await step())
         except StoreError as error:
-            self.wake(self.retry.failed(error))
+            self.wake(self.backoff.failed(error))
         else:
-            self.retry.succeeded()
+            self.backoff.succeeded()

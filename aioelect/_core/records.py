@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 
 from aioelect._core.settings import Settings
 from aioelect._core.store import DeletingStore, Hint, RecordStore, Store
-from aioelect.errors import ConfigurationError, StoreUnavailable
+from aioelect.errors import CONNECTION, ConfigurationError, StoreUnavailable
 
 
 def record_store(store: Store, feature: str) -> RecordStore:
@@ -28,7 +28,7 @@ class Records:
         try:
             return await self._read(name)
         except StoreUnavailable as error:
-            if error.reason != "connection":
+            if error.reason != CONNECTION:
                 raise
         # Some drivers notice only now that the server has closed an idle connection. A write can't be repeated safely,
         # but every write follows a read.

@@ -12,7 +12,7 @@ from redis.lock import Lock as SyncLock
 from aioelect._arguments import make_settings
 from aioelect._core import timing
 from aioelect._core.acquire import acquire
-from aioelect._core.retry import Retry
+from aioelect._core.backoff import Backoff
 from aioelect._core.term import LockTerm
 from aioelect._redispy.blocks import Block, Blocks, Hold
 from aioelect._redispy.errors import translating
@@ -86,9 +86,9 @@ class Adapter:
         store = RedisPyStore(self._connections, sleep, None if token is None else self._encode(token))
         renew = not timeout or (block is not None and self._renew_blocks)
         settings = dataclasses.replace(self._settings, store=store, ttl=_ttl(timeout), auto_renew=renew)
-        retry = Retry(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
+        backoff = Backoff(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
         with translating(self._lock_name):
-            term = await acquire(settings, None if wait == math.inf else wait, retry)
+            term = await acquire(settings, None if wait == math.inf else wait, backoff)
         hold = Hold(term, store.value(term.claim), renew)
         if block and renew:
             term.enter_block(block.caller)

@@ -7,9 +7,9 @@ from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
+from aioelect._core.backoff import Backoff
 from aioelect._core.poller import Poller
 from aioelect._core.records import Records
-from aioelect._core.retry import Retry
 from aioelect._core.settings import Settings
 from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
@@ -51,7 +51,7 @@ class Instance:
         self._workers: dict[str, Worker] = {}
         self._queue, self._retries = Queue(), Queue()
         count = 2 + _READERS + _RETRIERS
-        pollers = [Poller(Retry(settings, "record", persistent=True, reached=True)) for _ in range(count)]
+        pollers = [Poller(Backoff(settings, "record", retry_rejected="always")) for _ in range(count)]
         self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
         self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
@@ -82,7 +82,7 @@ class Instance:
 
     def index_error(self) -> StoreError | None:
         """Return the error that keeps our jobs out of the store's list of jobs, if any."""
-        return self._indexer.retry.error
+        return self._indexer.backoff.error
 
     def drain(self) -> None:
         """Leave the group, and give the running jobs `shutdown_timeout` to finish."""

@@ -41,9 +41,9 @@ class ScriptedStore(MemoryStore):
         actual = await super().acquire(claim, queue=queue, timeout=timeout)
         return self.response or actual
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         self.requests["release"] += 1
-        return await super().release(claim, again=again, keep=keep, timeout=timeout)
+        return await super().release(claim, keep_place=keep_place, hold_for=hold_for, timeout=timeout)
 
 
 async def hold(lock: FencedLock | Semaphore, seconds: float) -> None:

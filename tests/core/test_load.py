@@ -32,9 +32,9 @@ class SerialStore(MemoryStore):
         await self._serve("renew", timeout)
         return await super().renew(claim, timeout=timeout)
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         await self._serve("release", timeout)
-        return await super().release(claim, again=again, keep=keep, timeout=timeout)
+        return await super().release(claim, keep_place=keep_place, hold_for=hold_for, timeout=timeout)
 
     async def _serve(self, request: str, timeout: float) -> None:
         self.requests[request] += 1

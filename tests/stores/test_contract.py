@@ -145,8 +145,10 @@ class ReleasesAnyLock(MemoryStore):
             self.holders = {claim.name: claim}
         return answer
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
-        return await super().release(self.holders[claim.name], again=again, keep=keep, timeout=timeout)
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
+        return await super().release(
+            self.holders[claim.name], keep_place=keep_place, hold_for=hold_for, timeout=timeout
+        )
 
 
 class RepeatsTokens(MemoryStore):
@@ -261,10 +263,10 @@ def test_store_implements_its_optional_protocols(kind: str, factory: NewStore) -
 
 @on(EXPIRING)
 async def test_holder_is_reported_with_its_identity_token_and_metadata(new_store: NewStore, name: str) -> None:
-    token = await take(new_store(), new_claim(name)._replace(metadata='{"url":"a b"}'))
+    token = await take(new_store(), new_claim(name)._replace(encoded_metadata='{"url":"a b"}'))
     other = new_store()
     holder = await other.holder(name, timeout=TIMEOUT)
-    assert holder and (holder.identity, holder.token, holder.metadata) == ("pod ä:1", token, '{"url":"a b"}')
+    assert holder and (holder.identity, holder.token, holder.encoded_metadata) == ("pod ä:1", token, '{"url":"a b"}')
     assert holder.remaining and 0 < holder.remaining <= LONG + 1
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from aioelect.stores import BoundedStore, MemoryStore
+from aioelect.stores import ConcurrencyLimitedStore, MemoryStore
 from aioelect.testing import Faults, virtual_time
 from support.virtual import stopwatch
 
@@ -13,12 +13,12 @@ class SmallStore(MemoryStore):
 
 def test_request_limit_of_the_wrapped_store_is_kept() -> None:
     faults = Faults(SmallStore())
-    assert isinstance(faults, BoundedStore)
+    assert isinstance(faults, ConcurrencyLimitedStore)
     assert faults.max_in_flight == 4
 
 
 def test_no_request_limit_is_added() -> None:
-    assert not isinstance(Faults(MemoryStore()), BoundedStore)
+    assert not isinstance(Faults(MemoryStore()), ConcurrencyLimitedStore)
 
 
 @virtual_time

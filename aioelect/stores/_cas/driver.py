@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from aioelect.stores._failover import Client
 
-Kind = Literal["lock", "record"]
+KeyType = Literal["lock", "record"]
 
 
 class LeaseValue(NamedTuple):

@@ -86,7 +86,7 @@ class Tenure:
             acquired_at=self._acquired_at,
             identity=self._claim.identity,
             token=self.token,
-            metadata=self._claim.metadata,
+            metadata=self._claim.encoded_metadata,
         )
 
     def _now(self) -> datetime:

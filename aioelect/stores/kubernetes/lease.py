@@ -10,7 +10,7 @@ from lightkube.models.coordination_v1 import LeaseSpec
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources import coordination_v1
 
-from aioelect.stores._cas.driver import Entry, Kind, LeaseValue, Value
+from aioelect.stores._cas.driver import Entry, KeyType, LeaseValue, Value
 
 _PART = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _VALID = re.compile(rf"{_PART}(\.{_PART})*")
@@ -19,7 +19,7 @@ _PREFIX = "aioelect/"  # the prefix of our annotations
 _DEFAULT_DURATION = 15
 
 
-def lease_name(kind: Kind, name: str) -> str:
+def lease_name(kind: KeyType, name: str) -> str:
     """Return the name of the Lease object that stores a lock or a record.
 
     A lock keeps its own name if that name is valid in Kubernetes and doesn't look like a generated name. Other locks,

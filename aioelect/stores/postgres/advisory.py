@@ -14,8 +14,8 @@ import asyncpg
 from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import ConfigurationError, StoreRejected
-from aioelect.stores._limits import reject_long_ttl
 from aioelect.stores._per_loop import PerLoop
+from aioelect.stores._ttl_limit import reject_long_ttl
 from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.diagnosis import diagnose_advisory_locks
 from aioelect.stores.postgres.dsn import Hosts, parse_dsn
@@ -93,7 +93,7 @@ class AdvisoryStore:
         reject_long_ttl(ttl, "advisory locks")
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        if claim.metadata not in (None, "{}"):
+        if claim.encoded_metadata not in (None, "{}"):
             message = f"AdvisoryStore can't store the metadata of {claim.name!r}: remove it, or use PostgresStore"
             raise StoreRejected(message, reason="configuration")
         if session := self._sessions.get(claim):
@@ -114,15 +114,17 @@ class AdvisoryStore:
             await session.renew(timeout)
         return session is not None
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         session = self._sessions.pop(claim, None)
         if session is None:
             return False
-        if session.wanted and not again:
-            self._reacquire_after[claim.name] = clock.now() + keep + _REACQUIRE_DELAY
-            asyncio.get_running_loop().call_later(keep + _REACQUIRE_DELAY, self._reacquire_after.pop, claim.name, None)
-        if keep:
-            session.end_in(keep)
+        if session.wanted and not keep_place:
+            self._reacquire_after[claim.name] = clock.now() + hold_for + _REACQUIRE_DELAY
+            asyncio.get_running_loop().call_later(
+                hold_for + _REACQUIRE_DELAY, self._reacquire_after.pop, claim.name, None
+            )
+        if hold_for:
+            session.end_in(hold_for)
         else:
             await session.unlock(timeout)
         return True

@@ -116,9 +116,11 @@ class QuorumStore:
         round_ = next(self._rounds)
         return self._verdict(await self._ask(lambda voter: voter.renew(claim, round_, timeout=timeout), bool))
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         round_ = next(self._rounds)
-        return await self._release(lambda voter: voter.release(claim, round_, again=again, keep=keep, timeout=timeout))
+        return await self._release(
+            lambda voter: voter.release(claim, round_, keep_place=keep_place, hold_for=hold_for, timeout=timeout)
+        )
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:
         answers = await self._ask(lambda voter: voter.holder(name, timeout=timeout), lambda one: one and one.token)
@@ -180,7 +182,9 @@ class QuorumStore:
                 self._highest_token = max(self._highest_token, token)
                 return Granted(token)
 
-        withdraw = partial(Voter.release, claim=claim, round_=round_, again=True, keep=0, timeout=_WITHDRAWAL_TIMEOUT)
+        withdraw = partial(
+            Voter.release, claim=claim, round_=round_, keep_place=True, hold_for=0, timeout=_WITHDRAWAL_TIMEOUT
+        )
         for voter in self._voters:
             if not isinstance(votes.get(voter), No):
                 self._releases().spawn(voter.reply_or_error(withdraw))

@@ -117,10 +117,10 @@ class Voter:
         """Renew the lock. Return False if the caller doesn't hold it on this node."""
         return await self._run(_CONFIRM, claim, _hold_args(claim, round_), timeout)
 
-    async def release(self, claim: Claim, round_: int, *, again: bool, keep: float, timeout: float) -> bool:
+    async def release(self, claim: Claim, round_: int, *, keep_place: bool, hold_for: float, timeout: float) -> bool:
         """Release the lock on this node, unless the caller has acquired or renewed it in a round after `round_`."""
-        pause = self._process(), 0 if again else _PAUSE_MS
-        args = lock_value(claim), round_, milliseconds(keep), self._channel(claim), *pause
+        pause = self._process(), 0 if keep_place else _PAUSE_MS
+        args = lock_value(claim), round_, milliseconds(hold_for), self._channel(claim), *pause
         return await self._run(_RELEASE, claim, args, timeout)
 
     async def holder(self, name: str, *, timeout: float) -> Holder | None:

@@ -133,17 +133,19 @@ def renew(file: LockFile, scope: Scope, claim: Claim) -> bool:
     return file.write(statement, **scope._asdict(), owner=claim.owner, ttl=claim.ttl, now=file.now()).rowcount > 0
 
 
-def release(file: LockFile, scope: Scope, claim: Claim, again: bool, keep: float) -> bool:
+def release(file: LockFile, scope: Scope, claim: Claim, keep_place: bool, hold_for: float) -> bool:
     """Leave the queue, reserve the lock for the first waiter, and return whether the claim held the lock."""
-    parameters = claim._asdict() | scope._asdict() | {"keep": keep, "now": file.now()}
-    action = "UPDATE claims SET owner = NULL, expires = :now + :keep" if keep else "DELETE FROM claims"
+    parameters = claim._asdict() | scope._asdict() | {"hold_for": hold_for, "now": file.now()}
+    action = "UPDATE claims SET owner = NULL, expires = :now + :hold_for" if hold_for else "DELETE FROM claims"
     statement = f"{action} WHERE {_HELD} AND owner = :owner"
     no_waiters = "NOT EXISTS (SELECT 1 FROM claims WHERE name = :name AND waiter != '')"
     if file.write(f"{statement} AND {no_waiters}", **parameters).rowcount:
         return True
-    if not again:  # A late retry must not remove a successor with the same waiter ID, so the owner is compared too.
+    if (
+        not keep_place
+    ):  # A late retry must not remove a successor with the same waiter ID, so the owner is compared too.
         file.write(f"DELETE FROM claims WHERE {_QUEUED} AND owner = :owner", **parameters)
-    _reserve(file, scope, leaving="" if keep else claim.owner)
+    _reserve(file, scope, leaving="" if hold_for else claim.owner)
     return file.write(statement, **parameters).rowcount > 0  # last, so that a repetition still finds the lock
 
 

@@ -14,13 +14,13 @@ from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
 from aioelect.errors import StoreUnavailable
-from aioelect.stores._limits import reject_long_ttl
 from aioelect.stores._per_loop import PerLoop
+from aioelect.stores._ttl_limit import reject_long_ttl
 from aioelect.stores.sqlite import diagnosis, locks
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 from aioelect.stores.sqlite.locks import Row, Scope
 from aioelect.stores.sqlite.records import Change, RecordFile
-from aioelect.stores.sqlite.worker import D, Kind, S, Worker
+from aioelect.stores.sqlite.worker import CallType, D, S, Worker
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -50,9 +50,9 @@ class _SqliteLocking:
     async def renew(self, claim: Claim, *, timeout: float) -> bool:
         return await _call(self._locks, "renew", timeout, locks.renew, Scope.of(claim.name, self._permits), claim)
 
-    async def release(self, claim: Claim, *, again: bool = False, keep: float = 0.0, timeout: float) -> bool:
+    async def release(self, claim: Claim, *, keep_place: bool = False, hold_for: float = 0.0, timeout: float) -> bool:
         scope = Scope.of(claim.name, self._permits)
-        return await _call(self._locks, "release", timeout, locks.release, scope, claim, again, keep)
+        return await _call(self._locks, "release", timeout, locks.release, scope, claim, keep_place, hold_for)
 
     def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
         scope = Scope.of(name, self._permits)
@@ -167,7 +167,7 @@ class SqliteStore(_SqliteLocking):
 
 
 async def _call(
-    workers: PerLoop[Worker[D, S]], kind: Kind, timeout: float, request: Callable[[D, *Ts], T], *args: *Ts
+    workers: PerLoop[Worker[D, S]], kind: CallType, timeout: float, request: Callable[[D, *Ts], T], *args: *Ts
 ) -> T:
     with workers.use() as worker:
         return await worker.call(kind, lambda database: request(database, *args), timeout)

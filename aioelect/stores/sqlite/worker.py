@@ -23,7 +23,7 @@ D = TypeVar("D", bound=Database)
 S = TypeVar("S")
 T = TypeVar("T")
 
-Kind = Literal["read", "write", "poll", "renew", "release", "stop"]  # only a "write" creates the file
+CallType = Literal["read", "write", "poll", "renew", "release", "stop"]  # only a "write" creates the file
 
 _SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
 _PAUSE_PER_WATCH = 0.0001  # a poll rereads every watched name after any change, so large polls must be rarer
@@ -42,7 +42,7 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 class _Call(NamedTuple):
     priority: int
     sequence: int
-    kind: Kind
+    kind: CallType
     request: Callable[[Any], object]
     reply: asyncio.Future[Any]
 
@@ -76,7 +76,7 @@ class Worker(Generic[D, S]):
         # gevent, `Thread.start()` would switch to other greenlets in the middle of an iteration of the event loop.
         _thread.start_new_thread(self._run, ())
 
-    async def call(self, kind: Kind, request: Callable[[D], T], timeout: float | None) -> T:
+    async def call(self, kind: CallType, request: Callable[[D], T], timeout: float | None) -> T:
         """Return the result of a request. On timeout or cancellation, a request that hasn't started is dropped."""
         try:
             async with asyncio.timeout(timeout):
@@ -124,7 +124,7 @@ class Worker(Generic[D, S]):
         self._polled = polled
         return [(watch, states[watch.name]) for watch in watches]
 
-    def _send(self, kind: Kind, request: Callable[[D], T], reply: asyncio.Future[T]) -> asyncio.Future[T]:
+    def _send(self, kind: CallType, request: Callable[[D], T], reply: asyncio.Future[T]) -> asyncio.Future[T]:
         self._inbox.put(_Call({"renew": 0, "stop": 2}.get(kind, 1), next(self._sequence), kind, request, reply))
         return reply
 

@@ -40,7 +40,7 @@ async def test_lease_is_handed_over_to_client_go_and_back(
 async def test_client_go_takes_over_only_after_our_ttl(
     kubernetes: Kubernetes, store: KubernetesStore, claim: Claim
 ) -> None:
-    claim = claim._replace(ttl=5, metadata="{}")
+    claim = claim._replace(ttl=5, encoded_metadata="{}")
     await store.acquire(claim._replace(ttl=100), queue=False, timeout=10)
     with kubernetes.scheduler(claim.name, retry_period="100ms"):
         await store.acquire(claim, queue=False, timeout=10)
@@ -58,7 +58,7 @@ async def test_client_go_takes_over_only_after_our_ttl(
         assert not await store.release(claim, timeout=10)
         holder = await store.holder(claim.name, timeout=10)
         assert holder and holder.identity == kubernetes.spec(claim.name)["holderIdentity"]
-        assert holder.token is None and holder.metadata is None
+        assert holder.token is None and holder.encoded_metadata is None
 
 
 async def test_takeover_from_client_go_waits_for_its_lease_duration(

@@ -196,7 +196,7 @@ async def test_acquisition_does_not_overtake_a_release(proxy: Proxy, new_store: 
     await store.acquire(claim, queue=False, timeout=10)
     proxy.request().delay(0.3)
     _, answer = await asyncio.gather(
-        store.release(claim, again=True, timeout=10),
+        store.release(claim, keep_place=True, timeout=10),
         store.acquire(claim._replace(owner="0" * 32), queue=True, timeout=10),
     )
     assert isinstance(answer, Granted)

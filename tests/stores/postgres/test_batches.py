@@ -22,7 +22,7 @@ TIMEOUT = 30
 @pytest.fixture(params=["direct", "pgbouncer"])
 def url(postgres: str, request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of a database that has the schema."""
-    execute(postgres, PostgresStore(postgres).ddl)
+    execute(postgres, ";".join(PostgresStore(postgres).ddl))
     if request.param == "direct":
         yield postgres
     else:

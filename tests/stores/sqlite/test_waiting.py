@@ -141,8 +141,8 @@ async def test_late_release_does_not_disturb_a_successor_with_the_same_waiter_id
 
 async def test_late_release_does_not_extend_min_hold(store: SqliteStore) -> None:
     await store.acquire(claim := new_claim(), queue=False, timeout=TIMEOUT)
-    assert await store.release(claim, keep=100, timeout=TIMEOUT)
-    await store.release(claim, keep=LONG, timeout=TIMEOUT)
+    assert await store.release(claim, hold_for=100, timeout=TIMEOUT)
+    await store.release(claim, hold_for=LONG, timeout=TIMEOUT)
     holder = await store.holder("stock", timeout=TIMEOUT)
     assert holder and holder.remaining and holder.remaining <= 100
 

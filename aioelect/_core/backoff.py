@@ -1,9 +1,9 @@
-"""`Retry`: the backoff and reporting for failed requests."""
+"""`Backoff`: the delays between the attempts of a request, and the reporting of their failures."""
 
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from aioelect._core import timing
 from aioelect._core.event_log import log_throttled
@@ -13,6 +13,7 @@ from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 from aioelect.events import RequestFailed, RequestType
 
 T = TypeVar("T")
+RetryRejected = Literal["never", "after a success", "always"]
 
 
 async def try_twice(read: Callable[[], Awaitable[T]]) -> T:
@@ -23,13 +24,13 @@ async def try_twice(read: Callable[[], Awaitable[T]]) -> T:
         return await read()
 
 
-class Retry:
-    """Counts and reports the failures of a request that is retried.
+class Backoff:
+    """Counts and reports the failures of a request, and tells the caller when to retry it.
 
-    `StoreRejected` usually means a wrong configuration, so it is not retried. The exception is a long-running caller
-    (`persistent`) for which an earlier request has succeeded (`reached`). Its configuration was correct then, so the
-    cause is a change on the server that may be reverted. Other errors are retried until the request has been failing
-    for `give_up_after` seconds.
+    Args:
+        retry_rejected: when `StoreRejected` is retried. It usually means a wrong configuration. But once a request of a
+            long-running caller has succeeded, the cause is a change on the server that may be reverted.
+        give_up_after: the seconds of consecutive failures after which no error is retried.
     """
 
     def __init__(
@@ -37,8 +38,7 @@ class Retry:
         settings: Settings,
         request: RequestType,
         *,
-        persistent: bool = False,
-        reached: bool = False,
+        retry_rejected: RetryRejected = "never",
         give_up_after: float = math.inf,
     ) -> None:
         self.error: StoreError | None = None  # the error of the last request
@@ -46,8 +46,7 @@ class Retry:
         self.failing_since = math.inf
         self._settings = settings
         self._request = request
-        self._persistent = persistent
-        self._reached = reached
+        self._retry_rejected = retry_rejected
         self._give_up_after = give_up_after
 
     def succeeded(self) -> None:
@@ -55,13 +54,15 @@ class Retry:
         if self.error:
             settings = self._settings
             log_throttled(settings.traffic, "recovered", logging.INFO, "%s: the store has recovered", settings.name)
-        self.error, self.failures, self.failing_since, self._reached = None, 0, math.inf, True
+        self.error, self.failures, self.failing_since = None, 0, math.inf
+        if self._retry_rejected == "after a success":
+            self._retry_rejected = "always"
 
     def failed(self, error: StoreError) -> float:
         """Report a failure, and return the backoff in seconds. Raise the error if it must not be retried."""
         settings = self._settings
         error.name = settings.name
-        if isinstance(error, StoreRejected) and not (self._persistent and self._reached):
+        if isinstance(error, StoreRejected) and self._retry_rejected != "always":
             raise error
         self.error = error
         self.failures += 1
