@@ -339,12 +339,12 @@ async def test_acquired_lease_expires_without_cancelling_its_caller() -> None:
 
 
 @virtual_time
-async def test_lease_waits_only_if_wait_is_given() -> None:
+async def test_lease_waits_by_default() -> None:
     store = MemoryStore()
     await Lease(store, "a", ttl=10).acquire()
     with pytest.raises(NotAcquired):
-        await Lease(store, "a").acquire()
-    await Lease(store, "a", wait=10).acquire()
+        await Lease(store, "a", wait=0).acquire()
+    await Lease(store, "a").acquire()
 
 
 @virtual_time

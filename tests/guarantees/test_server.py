@@ -114,13 +114,13 @@ async def test_eviction_allows_an_overlap_until_the_next_renewal(
 
 
 async def test_redis_evicts_locks_when_its_memory_is_full(own_server: Server, connect: Callable[..., Redis]) -> None:
-    older = await Lease(connect(own_server), "stock", ttl=LONG).acquire()
+    older = await Lease(connect(own_server), "stock", ttl=LONG, wait=0).acquire()
     own_server.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
     own_server.call("CONFIG", "SET", "maxmemory", int(own_server.info("memory")["used_memory"]) + 2**20)
     for number in range(1000):
         own_server.call("SET", number, "x" * 10_000, "EX", 3600)
     own_server.call("CONFIG", "SET", "maxmemory", 0)  # otherwise the next lock may be evicted too
-    async with Lease(connect(own_server, client_name="rival"), "stock") as newer:
+    async with Lease(connect(own_server, client_name="rival"), "stock", wait=0) as newer:
         assert older.is_valid
         assert_fenced(older.token, newer.token)
     assert not await older.release()

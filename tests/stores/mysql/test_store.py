@@ -288,7 +288,7 @@ async def test_cancelled_acquisition_is_undone_after_it_has_arrived(proxied: str
     store = MysqlStore(proxied)
     await store.names(timeout=TIMEOUT)
     held_back = proxy.request().delay(0.05)
-    acquiring = asyncio.create_task(Lease(store, "a", ttl=LONG).acquire())
+    acquiring = asyncio.create_task(Lease(store, "a", ttl=LONG, wait=0).acquire())
     await held_back.reached()
     acquiring.cancel()
     await asyncio.wait({acquiring})

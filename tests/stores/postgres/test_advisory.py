@@ -35,7 +35,7 @@ def holders(url: str) -> list[int]:
 @pytest.mark.parametrize("shared", [1, 3])
 async def test_pgbouncer_is_rejected(postgres: str, shared: int) -> None:
     with pgbouncer(postgres, shared) as url:
-        attempts = [Lease(AdvisoryStore(url), "a", ttl=LONG).acquire() for _ in range(3)]
+        attempts = [Lease(AdvisoryStore(url), "a", ttl=LONG, wait=0).acquire() for _ in range(3)]
         for outcome in await asyncio.gather(*attempts, return_exceptions=True):
             assert isinstance(outcome, StoreRejected) and "PostgresStore" in str(outcome)
         assert not holders(postgres)
@@ -94,7 +94,7 @@ async def test_cancelled_attempt_is_undone(shared_postgres: Postgres, postgres: 
     async with Proxy(shared_postgres, raw=True) as proxy:
         proxy.reply(times=None).delay(0.1)
         taking = asyncio.create_task(
-            Lease(AdvisoryStore(via(postgres, proxy.port)), "a", ttl=LONG)(asyncio.sleep)(LONG)
+            Lease(AdvisoryStore(via(postgres, proxy.port)), "a", ttl=LONG, wait=0)(asyncio.sleep)(LONG)
         )
         await eventually(lambda: holders(postgres), TIMEOUT)
         taking.cancel()
@@ -117,9 +117,9 @@ async def test_tokens_come_only_from_a_token_source(postgres: str) -> None:
 async def test_locks_are_scoped_by_database_and_prefix(shared_postgres: Postgres, postgres: str) -> None:
     async with FencedLock(AdvisoryStore(postgres), "a", identity="pod-1"):
         with pytest.raises(NotAcquired, match="pod-1"):
-            await Lease(AdvisoryStore(postgres), "a", ttl=LONG).acquire()
+            await Lease(AdvisoryStore(postgres), "a", ttl=LONG, wait=0).acquire()
         for other in AdvisoryStore(postgres, prefix="other"), AdvisoryStore(shared_postgres.url):
-            async with Lease(other, "a", ttl=LONG):
+            async with Lease(other, "a", ttl=LONG, wait=0):
                 pass
 
 

@@ -176,7 +176,7 @@ async def test_acquire_and_release_succeed_despite_lost_replies(server: Server, 
     store = RedisStore(proxy.client())
     await cycle(store, name)
     acquire = proxy.reply().cut()
-    async with Lease(store, name, ttl=LONG):
+    async with Lease(store, name, ttl=LONG, wait=0):
         release = proxy.reply().cut()
     assert acquire.hits and release.hits
     assert not server.call("EXISTS", key(name))

@@ -55,7 +55,7 @@ async def store(proxies: list[Proxy], new_store: NewStore) -> QuorumStore:
 
 
 def lease(store: QuorumStore) -> Lease:
-    return Lease(store, "stock", ttl=TTL)
+    return Lease(store, "stock", ttl=TTL, wait=0)
 
 
 def new_claim() -> Claim:
