@@ -39,7 +39,7 @@ class Attempt(_Part):
     retry_at: datetime | None = None  # when the next attempt may start; None while this one is running
     error: str | None = None  # the error of the latest attempt that had one
     cancelled: bool = False
-    completed: bool = False  # whether an earlier attempt has returned, after it had been recorded as crashed
+    succeeded_in: float | None = None  # the duration of an earlier attempt that returned after it counted as crashed
 
 
 @dataclass(frozen=True, slots=True)
