@@ -148,7 +148,8 @@ class Term(BaseTerm):
     A term is valid until its deadline, which is 0.8 ttl after the last successful acquisition or renewal was sent. The
     properties, `remaining()` and `check()` read only a local clock. They are thread-safe, and are correct even
     immediately after the event loop was blocked or the machine was suspended. The other methods, except for
-    `every()`, raise `UsageError` as soon as they are called outside the event loop that acquired the lock.
+    `every()`, raise `UsageError` as soon as they are called outside the event loop that acquired the lock. To
+    use `run_coroutine_threadsafe()`, call the method in an `async def` function of your own.
 
     Only aioelect creates terms. Two terms are equal if they come from the same acquisition, so compare them with `==`.
 

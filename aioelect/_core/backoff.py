@@ -49,6 +49,11 @@ class Backoff:
         self._retry_rejected = retry_rejected
         self._give_up_after = give_up_after
 
+    @property
+    def gives_up_at(self) -> float:
+        """The earliest time at which `failed()` may give up."""
+        return min(self.failing_since, clock.now()) + self._give_up_after
+
     def succeeded(self) -> None:
         """Record a successful request."""
         if self.error:
@@ -68,7 +73,7 @@ class Backoff:
         self.failures += 1
         self.failing_since = min(self.failing_since, clock.now())
         settings.emit(RequestFailed(settings.name, settings.kind, self._request, error, self.failures))
-        time_left = self.failing_since + self._give_up_after - clock.now()
+        time_left = self.gives_up_at - clock.now()
         if time_left <= 0:
             raise error
         return min(timing.backoff(settings.ttl, self.failures), time_left)

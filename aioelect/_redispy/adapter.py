@@ -1,12 +1,15 @@
 """`Adapter`: acquires and extends a redis-py lock by means of the core."""
 
+import asyncio
 import dataclasses
 import math
 from contextlib import suppress
 from typing import NoReturn
+from weakref import WeakValueDictionary
 
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as AsyncLock
+from redis.exceptions import LockError, RedisError
 from redis.lock import Lock as SyncLock
 
 from aioelect._arguments import make_settings
@@ -23,6 +26,8 @@ from aioelect.stores.redis.redispy import RedisPyStore
 
 # redis-py's `acquire()` raises in an outage. Without a `blocking_timeout`, ours does so after this many seconds.
 _MAX_OUTAGE = 3.0
+
+_block_stores: WeakValueDictionary[object, RedisPyStore] = WeakValueDictionary()
 
 
 class Adapter:
@@ -61,8 +66,9 @@ class Adapter:
 
     def term(self) -> LockTerm:
         """Return the term of the current block, or else of the latest acquisition."""
-        block = self.blocks.current()
-        if hold := (block and block.hold) or self.latest:
+        latest = self.latest
+        block = self.blocks.current() if latest and not latest.for_block else self.blocks.current_or_oldest()
+        if hold := (block and block.hold) or latest:
             return hold.term
         raise NotHeld(f"{self._settings.name!r} hasn't been acquired yet", name=self._settings.name)
 
@@ -81,15 +87,17 @@ class Adapter:
         self, timeout: float | None, wait: float, sleep: float, token: str | bytes | None, block: Block | None
     ) -> Hold:
         """Acquire the lock, on behalf of `block` if there is one. Raise `LockHeld` if it has another holder."""
-        # Each acquisition has its own store, so that it asks Redis instead of queueing behind a holder in this process.
-        # As in redis-py, that holder's key may have expired, or another client may have released it.
-        store = RedisPyStore(self._connections, sleep, None if token is None else self._encode(token))
         renew = not timeout or (block is not None and self._renew_blocks)
+        # Tasks that share a store queue inside the process, which is fair. That suits only blocks that are cancelled
+        # when their lock is lost. Other holders may go on after their key has expired or has been deleted.
+        store = RedisPyStore(self._connections, sleep, None if token is None else self._encode(token))
+        if renew and block and not block.hold and isinstance(block.caller, asyncio.Task):
+            store = _block_stores.setdefault((self._connections, sleep), store)
         settings = dataclasses.replace(self._settings, store=store, ttl=_ttl(timeout), auto_renew=renew)
         backoff = Backoff(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
         with translating(self._lock_name):
             term = await acquire(settings, None if wait == math.inf else wait, backoff)
-        hold = Hold(term, store.value(term.claim), renew)
+        hold = Hold(term, store.value(term.claim), renew, for_block=block is not None)
         if block and renew:
             term.enter_block(block.caller)
         else:
@@ -114,15 +122,26 @@ class Adapter:
                     await hold.term.renew()
         return seconds, replace_ttl
 
+    def check_not_superseded(self, caller: object) -> None:
+        """Raise `LockLost` if `caller` is in a block, and redis-py's token is no longer that of its acquisition."""
+        block = self.blocks.entered_by(caller)
+        if block and block.hold and block.hold.value != self._local.token:
+            self.raise_not_owned()
+
     def raise_not_owned(self) -> NoReturn:
-        """Raise the error for a release that came too late."""
+        """Raise the error for a release or an extension that came too late."""
         name = self._settings.name
         with translating(self._lock_name):
-            raise LeaseLost(f"Cannot release {name!r}: it is no longer owned", name=name, reason="taken")
+            raise LeaseLost(f"{name!r} is no longer owned", name=name, reason="taken")
 
     def _encode(self, value: str | bytes | memoryview) -> bytes:
         """Encode a value as redis-py does. Like redis-py, this also accepts numbers."""
         return bytes(self._redis.get_encoder().encode(value))  # type: ignore[no-untyped-call,unused-ignore]
+
+
+def must_raise(error: RedisError, block_error: BaseException | None, *, raise_on_release_error: bool) -> bool:
+    """Return whether the exit from a block raises the error of its release, instead of logging it."""
+    return block_error is None and (raise_on_release_error or not isinstance(error, LockError))
 
 
 def _ttl(timeout: float | None) -> float:

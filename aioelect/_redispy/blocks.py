@@ -17,6 +17,7 @@ class Hold(NamedTuple):
     term: LockTerm
     value: bytes
     is_renewed: bool
+    for_block: bool
 
     def covers(self, value: object) -> bool:
         """Return whether the term can release the key with this value.
@@ -61,7 +62,7 @@ class Blocks:
     def close(self, block: Block) -> None:
         """Forget a block. This method is idempotent."""
         self._open.pop(block, None)
-        block.hold = block.caller = None  # the context keeps the block alive
+        block.hold = block.caller = block.key = None  # the context keeps the block alive
 
     def current(self) -> Block | None:
         """Return the block in which the current code runs, or in which its task was started."""
@@ -74,11 +75,10 @@ class Blocks:
         """Return the current block, if `caller` has entered it."""
         return block if (block := self.current()) and block.caller == caller else None
 
-    def ending(self) -> Block | None:
-        """Return the block that is being exited.
+    def current_or_oldest(self) -> Block | None:
+        """Return the current block, or the oldest if it was entered in another context, as FastAPI's dependencies are.
 
-        If that happens in another context, as with FastAPI's dependencies, it is taken to be the oldest. Only the
-        newest block can hold the lock, so a wrong guess never releases a lock that is in use.
+        Only the newest block can hold the lock, so a wrong guess never releases or grants a lock that is in use.
         """
         return self.current() or next(iter(self._open.copy()), None)
 
