@@ -27,7 +27,7 @@ class Scheduler(JobControl, Service):
 
     Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998), so
     the number of store requests per run doesn't depend on the number of instances. Each job has its own lock and its
-    own record in the store, and two runs of the same job never overlap. Execution is at least once: a run is repeated
+    own record in the store. Its runs overlap only if its lock is lost. Execution is at least once: a run is repeated
     if it is interrupted by a crash, a lost lock or a shutdown. A run is repeated at most three times after crashes,
     because the job itself may be causing them.
 
