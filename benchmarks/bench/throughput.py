@@ -178,7 +178,7 @@ def _on_database(server: Postgres | Mysql, libraries: Mapping[str, Callable[[str
 
 
 def _header(baseline: str) -> tuple[str, ...]:
-    return "server", "library", "locks/s", f"relative to {baseline}", "longest wait"
+    return "server", "library", "locks/s", "slowest and fastest round", f"relative to {baseline}", "longest wait"
 
 
 def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick: bool) -> Iterator[tuple[str, ...]]:
@@ -186,7 +186,9 @@ def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick:
     for library, own in slices.items():
         ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices[baseline], strict=True))
         longest_wait = max(wait for one in own for wait in one.waits)
-        yield place, library, f"{median(one.rate for one in own):,.0f}", f"{ratio:.2f}", ms(longest_wait)
+        rates = [one.rate for one in own]
+        spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
+        yield place, library, f"{median(rates):,.0f}", spread, f"{ratio:.2f}", ms(longest_wait)
 
 
 def _take_turns(measures: Mapping[str, _Measure], plan: _Plan) -> dict[str, list[_Slice]]:
