@@ -432,3 +432,16 @@ async def test_partitions_do_not_wait_for_the_turns_of_polling_jobs() -> None:
             await fleet.enter_async_context(Partitions(fleet.store, "orders", count=1, ttl=3600).running(forever))
             await asyncio.sleep(3)
             assert len(first.members) == members
+
+
+@from_midnight
+async def test_cancel_does_not_wait_for_the_turn_of_a_polling_job() -> None:
+    async with Fleet(jobs=200, interval=10_000, duration=1000) as fleet:
+        fleet.store = PollingStore()
+        scheduler = await fleet.join(ttl=10)
+        await asyncio.sleep(10)
+        for number in range(4):
+            await scheduler.request_run(f"job-{number}")
+            while len(fleet.runs) <= number:
+                await asyncio.sleep(0.5)
+            assert await scheduler.cancel(f"job-{number}", timeout=12)
