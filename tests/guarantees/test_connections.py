@@ -30,14 +30,17 @@ EXPIRING = *WITH_RECORDS, "quorum-3"
 
 @on(*EXPIRING)
 async def test_lock_is_kept_when_a_hung_server_is_replaced(a: Instance, name: str) -> None:
-    term = await a.acquire(name, ttl=TTL)
-    await asyncio.sleep(term.remaining() - 7.2)  # the renewal is due 7 s before the deadline
+    terms = []
+    for number in range(4):  # their renewals become due at different times during the outage
+        terms.append(await a.acquire(f"{name}-{number}", ttl=TTL))
+        await asyncio.sleep(0.8)
+    await asyncio.sleep(terms[0].remaining() - 7.2)  # a renewal is due 7 s before the deadline
     a.network.cut()
     await asyncio.sleep(3.5)
-    assert term.remaining() < 4, "no renewal has got through"
+    assert terms[0].remaining() < 4, "no renewal has got through"
     a.network.bypass()
-    await eventually(lambda: term.remaining() > 4 or not term.is_valid, PATIENCE)
-    assert term.is_valid
+    await eventually(lambda: all(term.remaining() > 7 or not term.is_valid for term in terms), PATIENCE)
+    assert all(term.is_valid for term in terms)
 
 
 @on(*EXPIRING, "advisory")

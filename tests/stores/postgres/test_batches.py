@@ -121,6 +121,34 @@ async def test_confirmed_write_survives_a_crash_whatever_is_in_its_batch(
     assert "x" in held(server.url)  # the crash has lost what didn't wait for the disk
 
 
+@pytest.fixture
+def without_its_standby(make_postgres: Callable[..., Postgres]) -> str:
+    """The URL of a server whose commits wait for a standby that never comes, and whose statements time out."""
+    url = make_postgres(synchronous_standby_names="*", synchronous_commit="off").url
+    execute(url, ";".join(PostgresStore(url).ddl))
+    execute(url, "ALTER DATABASE postgres SET statement_timeout = '1s'")
+    return url
+
+
+def is_waiting_for_the_standby(url: str) -> bool:
+    return bool(execute(url, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+
+
+async def test_statement_timeout_does_not_confirm_a_grant_that_the_standby_lacks(without_its_standby: str) -> None:
+    attempt = acquire(PostgresStore(without_its_standby), "a")
+    await eventually(lambda: is_waiting_for_the_standby(without_its_standby), TIMEOUT)
+    await asyncio.wait({attempt}, timeout=2)
+    assert attempt.cancel()
+
+
+async def test_batch_that_waits_to_be_durable_does_not_block_other_notifications(without_its_standby: str) -> None:
+    execute(without_its_standby, "ALTER DATABASE postgres RESET statement_timeout")
+    writing = asyncio.create_task(PostgresStore(without_its_standby).write_record("a", "", expected=None, timeout=60))
+    await eventually(lambda: is_waiting_for_the_standby(without_its_standby), TIMEOUT)
+    execute(without_its_standby, "SET lock_timeout = '5s'; NOTIFY application")
+    assert writing.cancel()
+
+
 @pytest.mark.parametrize("missing", [300, 5], ids=["within the requests", "before the Sync message"])
 @pytest.mark.parametrize("renewing", [False, True], ids=["acquisitions", "renewals"])
 async def test_network_failure_between_two_packets_leaves_no_row_locked(
