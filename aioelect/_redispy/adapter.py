@@ -66,9 +66,8 @@ class Adapter:
 
     def term(self) -> LockTerm:
         """Return the term of the current block, or else of the latest acquisition."""
-        latest = self.latest
-        block = self.blocks.current() if latest and not latest.for_block else self.blocks.current_or_oldest()
-        if hold := (block and block.hold) or latest:
+        block = self.blocks.current()
+        if hold := (block and block.hold) or self.latest:
             return hold.term
         raise NotHeld(f"{self._settings.name!r} hasn't been acquired yet", name=self._settings.name)
 
@@ -97,7 +96,7 @@ class Adapter:
         backoff = Backoff(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
         with translating(self._lock_name):
             term = await acquire(settings, None if wait == math.inf else wait, backoff)
-        hold = Hold(term, store.value(term.claim), renew, for_block=block is not None)
+        hold = Hold(term, store.value(term.claim), renew)
         if block and renew:
             term.enter_block(block.caller)
         else:

@@ -17,7 +17,6 @@ class Hold(NamedTuple):
     term: LockTerm
     value: bytes
     is_renewed: bool
-    for_block: bool
 
     def covers(self, value: object) -> bool:
         """Return whether the term can release the key with this value.
@@ -78,7 +77,7 @@ class Blocks:
     def current_or_oldest(self) -> Block | None:
         """Return the current block, or the oldest if it was entered in another context, as FastAPI's dependencies are.
 
-        Only the newest block can hold the lock, so a wrong guess never releases or grants a lock that is in use.
+        Only the newest block can hold the lock, so a wrong guess never releases a lock that is in use.
         """
         return self.current() or next(iter(self._open.copy()), None)
 

@@ -17,7 +17,7 @@ from aioelect import (
     StoreUnavailable,
 )
 from aioelect.fencing import PostgresSequence
-from aioelect.stores import AdvisoryStore, Claim
+from aioelect.stores import AdvisoryStore, Claim, Granted
 from support.pgbouncer import pgbouncer, via
 from support.postgres import Postgres, execute, hanging, sessions
 from support.proxy import Proxy
@@ -85,7 +85,9 @@ async def test_slow_renewal_keeps_the_lock(postgres: str) -> None:
 
 async def test_lock_is_released_if_it_is_not_renewed(postgres: str) -> None:
     store, claim = AdvisoryStore(postgres), Claim("a", "0" * 32, 0.2, "pod", "0" * 16)
-    await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    granted = await store.acquire(claim, queue=False, timeout=TIMEOUT)
+    assert isinstance(granted, Granted) and granted.lost is not None
+    await granted.lost
     await eventually(lambda: not holders(postgres), TIMEOUT)
     assert not await store.renew(claim, timeout=TIMEOUT)
 
