@@ -63,8 +63,7 @@ client = redis.Redis.from_url(os.environ["URL"])
 def fail():
     gc.disable()  # an idle worker doesn't collect either
     lock = client.lock("stock", timeout=2, lock_class=Lock)
-    lock.acquire()
-    client.set("owned", int(lock.owned()))
+    client.set("owned", int(lock.acquire()))
     raise KeyError
 
 @signals.worker_ready.connect

@@ -473,7 +473,7 @@ async def test_terms_are_equal_only_within_one_acquisition(faults: Faults) -> No
     assert first != second
 
 
-@pytest.mark.parametrize("method", ["renew", "release"])
+@pytest.mark.parametrize("method", ["renew", "release", "to_thread"])
 async def test_async_method_raises_when_a_thread_calls_it(lock: FencedLock, method: str) -> None:
     async with lock as term:
         with pytest.raises(UsageError, match=r"check\(\)"):
