@@ -34,7 +34,8 @@ async def call_job(
     finished = term.start_task(partial(call.run, term))
     timed_out = all_cancelled = False
     try:
-        await asyncio.wait({finished}, timeout=job.timeout)
+        if not finished.done():  # if the term was already cancelled, the function never starts
+            await asyncio.wait({finished}, timeout=job.timeout)
         timed_out = not finished.done()
     except asyncio.CancelledError:  # a shutdown is cancelling all tasks, but the outcome has to be recorded
         current_task().uncancel()
