@@ -45,6 +45,8 @@ class Consul(Ensemble):
             "retry_join": [f"127.0.0.1:{other.election_port}" for other in self.members if other is not member],
             "retry_interval": "200ms",
             "performance": {"raft_multiplier": 1},
+            # A removed server rejoins without a vote, so the next test could not kill another one and keep a majority.
+            "autopilot": {"cleanup_dead_servers": False},
             "cert_file": str(self.certificate_file),
             "key_file": str(self.certificate_file),
             "disable_update_check": True,
