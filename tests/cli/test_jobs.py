@@ -147,9 +147,13 @@ async def test_cancel_says_if_the_instance_has_died(shell: Shell, shop: Schedule
 
 
 @pytest.mark.full
-async def test_watch_continues_while_the_store_has_no_jobs(shell: Shell, shop: Scheduler, server: Server) -> None:
+async def test_watch_continues_while_the_store_has_no_jobs(shell: Shell, redis: Redis, server: Server) -> None:
+    scheduler = Scheduler(redis, "shop")
+    scheduler.add(lambda: None, NEVER, name="cleanup")
+    async with scheduler.running():  # It has to stop, or it could restore the list of jobs before the command looks.
+        await status_with(scheduler, "cleanup", "assigned_to")
     watch = shell.aioelect("jobs", "shop", "--watch", "--every=0.1")
-    await watch.says("idle")
+    await watch.says("cleanup")
     server.call("DEL", "aioelect:{jobs:shop}:record")
     await watch.says("no jobs were found")
     server.call("SET", "aioelect:{jobs:shop}:record", "restored\n")
