@@ -22,7 +22,7 @@ from support.mysql import MARIADB, Mysql
 from support.postgres import Postgres, execute
 from support.proxy import Proxy, Upstream
 from support.servers import Server
-from support.topologies import Cluster, SentinelGroup, start_replica_of
+from support.topologies import NEVER, Cluster, SentinelGroup, start_replica_of
 from support.wait import eventually
 from support.zookeeper import ZooKeeper
 
@@ -72,12 +72,8 @@ class Deployment:
             yield network
 
     def fail_over_after(self, milliseconds: int) -> None:
-        if isinstance(self.group, SentinelGroup):
-            for sentinel in self.group.sentinels:
-                sentinel.call("SENTINEL", "SET", self.group.name, "down-after-milliseconds", milliseconds)
-        if isinstance(self.group, Cluster):
-            for node in self.group.nodes:
-                node.call("CONFIG", "SET", "cluster-node-timeout", milliseconds)
+        if isinstance(self.group, SentinelGroup | Cluster):
+            self.group.fail_over_after(milliseconds)
 
     def restart(self, *, keep_data: bool) -> None:
         for master in self.masters:
@@ -186,7 +182,7 @@ def deploy(kind: str, environment: Mapping[str, str] | None = None, *, members: 
                 found = Deployment(kind, [*masters], masters)
                 if kind in ("replica", "min_replicas"):
                     found.replica = start(closing(start_replica_of(masters[0], environment=environment)))
-        found.fail_over_after(3_600_000)  # disables failover until a test enables it
+        found.fail_over_after(NEVER)  # disables failover until a test enables it
         yield found
 
 

@@ -14,6 +14,7 @@ from support.servers import Server, ServerFailed
 from support.wait import eventually, eventually_sync
 
 SLOTS = 16384
+NEVER = 3_600_000  # for `fail_over_after()`
 
 
 def start_replica_of(master: Server, version: str | None = None, **settings: Any) -> Server:
@@ -76,6 +77,11 @@ class SentinelGroup(_Group):
         """Create a client for the master."""
         client: Redis = self.sentinel().master_for(self.name, **options)
         return client
+
+    def fail_over_after(self, milliseconds: int) -> None:
+        """Set how long the master must be unresponsive before it is replaced."""
+        for sentinel in self.sentinels:
+            sentinel.call("SENTINEL", "SET", self.name, "down-after-milliseconds", milliseconds)
 
     async def promoted(self, timeout: float = 20.0) -> Server:
         """Wait until all running sentinels report that the replica is the new master, and return that server."""
@@ -152,6 +158,11 @@ class Cluster(_Group):
     def key_on(self, node: Server, pattern: str = "{%d}") -> str:
         """Return a key or lock name that the node serves, by trying successive numbers in `pattern`."""
         return next(key for key in (pattern % n for n in range(10_000)) if self.owner(key) is node)
+
+    def fail_over_after(self, milliseconds: int) -> None:
+        """Set how long a node must be unresponsive before it counts as failed."""
+        for node in self.nodes:
+            node.call("CONFIG", "SET", "cluster-node-timeout", milliseconds)
 
     async def promoted(self, timeout: float = 20.0) -> Server:
         """Wait until the replica has replaced the first master, and all running nodes report a healthy cluster."""
