@@ -158,25 +158,27 @@ async def test_leader_keeps_its_term_when_the_server_becomes_slow(
 ) -> None:
     store = store_class(url)
     async with Elector(store, "leader", ttl=5) as elector:
-        await elector.wait_elected()
+        term = await elector.wait_elected()
+        await term.renew()  # waits for the connection for renewals, which is opened in the background
         before = await store.holder("leader", timeout=TIMEOUT)
+        opened = proxy.accepted  # a busy machine may have caused spare connections already
         proxy.reply(times=None).delay(1)  # a fifth of the ttl, like 3 s at the default
         await hold(FencedLock(store, "free", wait=TIMEOUT))
         for _ in range(50):
             assert elector.is_leader
             await asyncio.sleep(0.1)
+        assert proxy.accepted - opened <= (5 if store_class is PostgresStore else 9)
         proxy.clear()
         holder = await store.holder("leader", timeout=TIMEOUT)
         assert holder and before and holder.token == before.token
-    assert proxy.accepted <= (8 if store_class is PostgresStore else 12)
 
 
 async def test_many_locks_are_kept_when_the_server_becomes_slow(url: str, proxy: Proxy) -> None:
     store = PostgresStore(url)
-    terms = [await FencedLock(store, str(n), ttl=5).acquire() for n in range(30)]
+    terms = [await FencedLock(store, str(n), ttl=10).acquire() for n in range(30)]
     await terms[0].renew()
-    proxy.reply(times=None).delay(1)
-    await asyncio.sleep(8)
+    proxy.reply(times=None).delay(2)  # a renewal that has to wait for another batch has only ttl/15 to spare
+    await asyncio.sleep(16)
     assert all(term.is_valid for term in terms)
     proxy.clear()
     await asyncio.gather(*(term.release() for term in terms))
