@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from selectors import DefaultSelector
 from unittest.mock import patch
 
@@ -97,6 +98,24 @@ async def test_silent_spare_is_replaced_too(url: str, proxy: Proxy) -> None:
             await store.holder("a", timeout=0.5)
         await store.holder("a", timeout=4)
         await eventually(lambda: len(proxy.connections) <= 2, TIMEOUT)
+
+
+async def test_silent_connection_gets_a_spare_after_a_slow_reply(url: str, proxy: Proxy) -> None:
+    async def responds() -> bool:
+        with suppress(StoreUnavailable):
+            return await store.holder("a", timeout=0.5) is None
+        return False
+
+    store = PostgresStore(url)
+    await store.holder("a", timeout=TIMEOUT)
+    proxy.reply().delay(0.5)
+    await store.holder("a", timeout=TIMEOUT)
+    silence = proxy.reply(connection=0).hold()
+    patient = asyncio.create_task(store.holder("a", timeout=LONG))
+    await silence.reached()
+    await eventually(responds, TIMEOUT)
+    silence.release()
+    await patient
 
 
 async def test_uncontended_lock_takes_ten_iterations_of_the_event_loop(postgres: str) -> None:
