@@ -12,7 +12,7 @@ from typing import Self
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from support.processes import spawn
+from support.processes import freeze, spawn
 from support.servers import free_port
 from support.wait import eventually_sync
 
@@ -44,7 +44,7 @@ class Member:
 
     def pause(self) -> None:
         assert self._process
-        self._process.send_signal(signal.SIGSTOP)
+        freeze(self._process)
 
     def resume(self) -> None:
         assert self._process

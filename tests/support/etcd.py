@@ -15,7 +15,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Self
 
-from support.processes import spawn
+from support.processes import freeze, spawn
 from support.programs import find_program
 from support.servers import free_port
 from support.wait import eventually_sync
@@ -60,7 +60,7 @@ class Member:
     def pause(self) -> None:
         """Pause the member (SIGSTOP), so that it accepts connections but never responds."""
         assert self._process is not None
-        self._process.send_signal(signal.SIGSTOP)
+        freeze(self._process)
 
     def resume(self) -> None:
         """Resume the paused member (SIGCONT)."""

@@ -16,7 +16,7 @@ import lightkube
 import trustme
 
 from support.etcd import Etcd
-from support.processes import spawn
+from support.processes import freeze, spawn
 from support.programs import find_program
 from support.proxy import Proxy
 from support.servers import free_port
@@ -75,7 +75,7 @@ class ApiServer:
         self._process.wait()
 
     def pause(self) -> None:
-        self._process.send_signal(signal.SIGSTOP)
+        freeze(self._process)
 
     def resume(self) -> None:
         self._process.send_signal(signal.SIGCONT)

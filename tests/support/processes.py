@@ -64,6 +64,12 @@ def spawn(argv: Sequence[str | Path], *, refuses_root: bool = False, **options: 
     return subprocess.Popen([*user, *_TIE, *argv], start_new_session=True, **options)
 
 
+def freeze(process: "subprocess.Popen[bytes]") -> None:
+    """Send SIGSTOP, and wait until all threads have stopped. On a busy machine, some can still answer a request."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+
 @contextlib.contextmanager
 def running(argv: Sequence[str | Path], *, port: int, **options: Any) -> Iterator["subprocess.Popen[bytes]"]:
     """Run a server for the duration of a block, which starts once `port` is open. Options are passed to `spawn`."""
