@@ -1,6 +1,7 @@
 """Real ZooKeeper servers."""
 
 import socket
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -8,6 +9,7 @@ from kazoo.client import KazooClient
 
 from support.ensemble import Ensemble, Member
 from support.programs import find_jars, find_program
+from support.wait import eventually_sync
 
 _JARS = "zookeeper zookeeper-jute commons-io metrics-core slf4j-api slf4j-simple snappy-java"
 _NETTY = "buffer codec common handler resolver transport transport-native-epoll transport-native-unix-common"
@@ -35,6 +37,7 @@ class ZooKeeper(Ensemble):
             "ssl.trustStore.location": self.ca_file,
             "ssl.clientAuth": "none",
             "admin.enableServer": "false",
+            "4lw.commands.whitelist": "srvr,mntr",
             "forceSync": "no",  # a killed process loses nothing that it has written
             "preAllocSize": 1024,
         }
@@ -48,14 +51,13 @@ class ZooKeeper(Ensemble):
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         return [str(find_program("java")), *options, "-cp", jars, main, str(member.data / "zoo.cfg")]
 
+    def start(self) -> None:
+        super().start()
+        if len(self.members) > 1:
+            eventually_sync(self._is_complete, timeout=120)
+
     def role(self, member: Member) -> str | None:
-        try:
-            with socket.create_connection(("127.0.0.1", member.port), timeout=2) as connection:
-                connection.sendall(b"srvr")
-                with connection.makefile() as reply:
-                    status = reply.read()
-        except OSError:
-            return None
+        status = _ask(member, b"srvr")
         if "Mode: " not in status:
             return None
         return "follower" if "Mode: follower" in status else "leader"
@@ -79,3 +81,21 @@ class ZooKeeper(Ensemble):
         finally:
             client.stop()
             client.close()
+
+    def _is_complete(self) -> bool:
+        """Return whether all others follow one leader. A member that was paused reports its old role for a while."""
+        followers = len(self.members) - 1
+        if not any(f"zk_synced_followers\t{followers}\n" in _ask(member, b"mntr") for member in self.members):
+            return False
+        return Counter(map(self.role, self.members)) == Counter(leader=1, follower=followers)
+
+
+def _ask(member: Member, command: bytes) -> str:
+    """Return the reply to a four-letter command, or an empty string if there is none."""
+    try:
+        with socket.create_connection(("127.0.0.1", member.port), timeout=2) as connection:
+            connection.sendall(command)
+            with connection.makefile() as reply:
+                return reply.read()
+    except OSError:
+        return ""
