@@ -136,17 +136,22 @@ async def test_dead_connections_fail_at_most_one_attempt(new_store: NewStore, pr
     await store.aclose()
 
 
-@pytest.mark.parametrize("expired", [False, True])
-async def test_exec_plugin_may_take_longer_than_a_request_timeout(
-    kubernetes: Kubernetes, tmp_path: Path, expired: bool
-) -> None:
-    reply, later, runs = tmp_path / "reply", tmp_path / "later", tmp_path / "runs"
+def store_with_a_slow_plugin(kubernetes: Kubernetes, folder: Path, *, expired: bool = False) -> KubernetesStore:
+    """Return a store whose exec plugin adds a line to the file "runs" each time that it starts."""
+    reply, later, runs = folder / "reply", folder / "later", folder / "runs"
     reply.write_text(json.dumps({"status": {"token": "expired" if expired else kubernetes.token}}))
     later.write_text(json.dumps({"status": {"token": kubernetes.token}}))
     script = f"echo >> {runs}; sleep 1.5; cat {reply}; cp {later} {reply}"
     plugin = {"apiVersion": "client.authentication.k8s.io/v1beta1", "command": "sh", "args": ["-c", script]}
     config = kubernetes.server.write_kubeconfig(kubernetes.server.url, kubernetes.namespace, {"exec": plugin})
-    store = KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(config)))
+    return KubernetesStore(lambda: AsyncClient(KubeConfig.from_file(config)))
+
+
+@pytest.mark.parametrize("expired", [False, True])
+async def test_exec_plugin_may_take_longer_than_a_request_timeout(
+    kubernetes: Kubernetes, tmp_path: Path, expired: bool
+) -> None:
+    store = store_with_a_slow_plugin(kubernetes, tmp_path, expired=expired)
 
     async def answers() -> bool:
         with suppress(StoreUnavailable):
@@ -155,7 +160,17 @@ async def test_exec_plugin_may_take_longer_than_a_request_timeout(
 
     async with aclosing(store):
         await eventually(answers, timeout=40)
-    assert expired or runs.read_text() == "\n"  # no second client was opened while the plugin ran
+
+
+async def test_timeout_opens_no_second_client_while_the_exec_plugin_runs(
+    kubernetes: Kubernetes, tmp_path: Path
+) -> None:
+    async with aclosing(store_with_a_slow_plugin(kubernetes, tmp_path)) as store:
+        with pytest.raises(StoreUnavailable):
+            await store.holder("a", timeout=0.5)
+        # A timeout between the end of the login and the first reply does replace the client, so allow plenty of time.
+        assert await store.holder("a", timeout=40) is None
+    assert (tmp_path / "runs").read_text() == "\n"
 
 
 async def test_work_is_cancelled_when_the_server_freezes(kubernetes: Kubernetes, new_store: NewStore) -> None:
