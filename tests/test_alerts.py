@@ -58,7 +58,6 @@ def test_grafanas_sdk_reads_the_dashboard() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(180)
 def test_a_real_service_fires_alerts_and_fills_every_panel() -> None:
     queries = [
         re.sub(r"\$__\w+", "1m", target["expr"]).replace("$name", ".*")

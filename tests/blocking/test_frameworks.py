@@ -16,7 +16,7 @@ from support.processes import Child, running, spawn
 from support.servers import Server, free_port
 from support.wait import eventually_sync
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.full
 
 TASKS = """
 import os, time

@@ -65,7 +65,6 @@ async def test_commands_work_on_etcd(shell: Shell, etcd: Etcd, name: str) -> Non
     await check_commands(shell, "etcd://" + ",".join(url.removeprefix("http://") for url in etcd.urls), name)
 
 
-@pytest.mark.timeout(180)
 async def test_commands_work_on_kubernetes(
     shell: Shell, kubernetes: Kubernetes, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,7 +44,6 @@ asyncio.run(main())
 
 
 @pytest.mark.full
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("store", ["redis", "postgres", "sqlite"])
 async def test_a_stuck_job_is_found_stopped_and_repeated(
     store: str, shell: Shell, tmp_path: Path, request: pytest.FixtureRequest

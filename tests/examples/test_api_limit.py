@@ -8,7 +8,6 @@ from support.commands import Shell
 
 
 @pytest.mark.full
-@pytest.mark.timeout(150)
 async def test_api_never_sees_more_than_three_concurrent_calls(shell: Shell) -> None:
     example = shell.example("api_limit.py", KILLS="3", TTL="10")
     assert await example.exited(140) == 0

@@ -10,7 +10,6 @@ from support.commands import EXAMPLES, Shell
 
 
 @pytest.mark.full
-@pytest.mark.timeout(150)
 async def test_tasks_exclude_each_other_on_a_prefork_worker(shell: Shell) -> None:
     path = os.pathsep.join([str(EXAMPLES), *sys.path])
     command = "-m celery -A celery_app worker --pool prefork --concurrency 4"

@@ -13,7 +13,6 @@ from support.servers import Server, free_port
 from support.wait import eventually
 
 
-@pytest.mark.timeout(180)
 async def test_workers_serialize_payments_and_hand_over_leadership(
     server: Server, postgres: str, pytestconfig: pytest.Config
 ) -> None:

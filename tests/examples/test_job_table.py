@@ -11,7 +11,6 @@ from support.wait import eventually
 
 
 @pytest.mark.full
-@pytest.mark.timeout(120)
 async def test_each_job_is_finished_once_despite_a_crash(shell: Shell, tmp_path: Path) -> None:
     instances = [shell.example("job_table.py", TTL="8", EVERY="2") for _ in range(3)]
     for instance in instances:

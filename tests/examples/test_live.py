@@ -18,7 +18,6 @@ async def next_leader(client: httpx.AsyncClient, after: str | None) -> str:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(120)
 async def test_kill_and_step_down_buttons_change_the_leader(shell: Shell) -> None:
     port = free_port()
     live = shell.example("live.py", str(port), TTL="9", RESTART="600")

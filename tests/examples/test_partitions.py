@@ -12,7 +12,6 @@ def held(instance: Command) -> int:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(150)
 async def test_orders_are_processed_once_and_in_order_despite_a_crash(shell: Shell, server: Server) -> None:
     def done(partition: int) -> list[int]:
         return [int(text.split()[1]) for text in server.call("LRANGE", f"example:{{orders:{partition}}}:done", 0, -1)]

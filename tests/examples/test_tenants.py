@@ -13,7 +13,6 @@ from support.wait import eventually
 
 
 @pytest.mark.full
-@pytest.mark.timeout(120)
 async def test_jobs_are_kept_in_sync_with_the_table(shell: Shell, server: Server, tmp_path: Path) -> None:
     def reports(tenant: str) -> list[str]:
         return [line for one in instances for line in one.out.splitlines() if f"report for {tenant}" in line]

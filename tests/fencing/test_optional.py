@@ -40,7 +40,6 @@ def test_guards_can_be_imported_without_any_driver() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("pool", [[], ["psycopg_pool"]], ids=["without-pool", "with-pool"])
 def test_pyright_infers_the_type_of_each_driver(tmp_path: Path, pool: list[str]) -> None:
     venv.create(tmp_path / "venv", symlinks=True)

@@ -14,7 +14,6 @@ INTERVAL = 10
 
 
 @pytest.mark.full
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("store", ["server", "postgres"])
 async def test_each_job_in_a_burst_runs_once_and_a_held_lock_stays_valid(
     store: str, request: pytest.FixtureRequest

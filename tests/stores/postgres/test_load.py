@@ -45,7 +45,6 @@ async def hold(lock: FencedLock | Semaphore, seconds: float = 0, times: int = 1)
             await asyncio.sleep(seconds)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize(("store_class", "burst"), [(PostgresStore, 2000), (AdvisoryStore, 200)])
 async def test_held_lock_survives_a_burst_of_acquisitions(
     postgres: str, store_class: Callable[[str], Store], burst: int

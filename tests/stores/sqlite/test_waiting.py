@@ -292,7 +292,6 @@ async def test_renewal_overtakes_the_requests_ahead_of_it(store: SqliteStore, lo
 
 
 @pytest.mark.full
-@pytest.mark.timeout(180)
 async def test_burst_loses_no_lock(store: SqliteStore, path: Path) -> None:
     async def use(number: int) -> None:
         async with FencedLock(store, f"order:{number}", wait=150):
