@@ -185,10 +185,10 @@ async def test_leader_keeps_its_term_when_the_server_becomes_slow(
         for _ in range(50):
             assert elector.is_leader
             await asyncio.sleep(0.1)
-        assert proxy.accepted - opened <= (5 if store_class is PostgresStore else 9)
         proxy.clear()
         holder = await store.holder("leader", timeout=TIMEOUT)
         assert holder and before and holder.token == before.token
+    assert proxy.accepted - opened <= (5 if store_class is PostgresStore else 9)
 
 
 async def test_many_locks_are_kept_when_the_server_becomes_slow(url: str, proxy: Proxy) -> None:
