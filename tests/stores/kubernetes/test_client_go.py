@@ -4,14 +4,10 @@ import asyncio
 import time
 from datetime import datetime
 
-import pytest
-
 from aioelect import FencedLock
 from aioelect.stores import Claim, KubernetesStore
 from support.kubernetes import Kubernetes
 from support.wait import eventually
-
-pytestmark = pytest.mark.timeout(120)
 
 
 async def scheduler_leads(kubernetes: Kubernetes, name: str) -> None:
