@@ -84,7 +84,8 @@ def _own_ports() -> Iterator[int]:
         with socket.socket(type=socket.SOCK_DGRAM) as reservation, contextlib.suppress(OSError):
             reservation.bind(("127.0.0.1", first))
             reservation.detach()
-            return itertools.cycle(range(first, first + _PORTS_PER_PROCESS))
+            # The first port is left out, because Consul also listens for UDP.
+            return itertools.cycle(range(first + 1, first + _PORTS_PER_PROCESS))
     raise OSError("all ports between 11000 and 21000 are reserved")
 
 
