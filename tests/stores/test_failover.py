@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 
 import pytest
 
@@ -19,6 +19,8 @@ from aioelect.stores import (
     RecordStore,
     ZooKeeperStore,
 )
+from aioelect.stores._failover import Deadline, Failover
+from aioelect.testing import virtual_time
 from support.proxy import Proxy
 from support.wait import eventually
 
@@ -176,3 +178,30 @@ async def test_requests_that_queue_for_a_slow_server_go_to_the_next_one(
     second_was_asked = second.request(times=None).delay(0)
     await asyncio.gather(*(store.read_record("slow", timeout=20) for _ in range(600)))
     await asyncio.wait_for(second_was_asked.reached(), 1)
+
+
+class SlowClient:
+    """A client whose server takes 1.5 s for each reply."""
+
+    is_connecting = is_logging_in = is_broken = False
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+
+    async def request(self, log: list[str]) -> None:
+        log.append(self.address)
+        await asyncio.sleep(1.5)
+
+    async def aclose(self) -> None:
+        pass
+
+
+@virtual_time
+async def test_request_is_not_repeated_because_another_has_a_shorter_timeout() -> None:
+    patient, impatient = list[str](), list[str]()
+    async with aclosing(Failover("etcd", ["a", "b"], SlowClient, concurrency=8)) as failover:
+        await asyncio.gather(
+            failover.request(lambda client: client.request(patient), Deadline(8)),
+            failover.request(lambda client: client.request(impatient), Deadline(2)),
+        )
+    assert (patient, impatient) == (["a"], ["a", "b"])
