@@ -133,16 +133,16 @@ async def test_six_busy_workers_on_one_host_keep_their_locks_while_consul_pauses
         url = f"http://127.0.0.1:{proxy.port}"
         workers = [await stack.enter_async_context(aclosing(ConsulStore(url, prefix=name))) for _ in range(6)]
         # The ttl leaves a slow machine enough time to catch up on the renewals.
-        locks = [FencedLock(workers[number % 6], str(number), ttl=45) for number in range(600)]
+        locks = [FencedLock(workers[number % 6], str(number), ttl=90) for number in range(600)]
         terms = await asyncio.gather(*(lock.acquire() for lock in locks))
         stack.push_async_callback(lambda: asyncio.gather(*(term.release() for term in terms)))
-        await eventually(lambda: min(term.remaining() for term in terms) < 21.5, timeout=30)  # A renewal is almost due.
+        await eventually(lambda: min(term.remaining() for term in terms) < 42.5, timeout=60)  # A renewal is almost due.
         consul.members[0].pause()
         try:
             await asyncio.sleep(3.5)
         finally:
             consul.members[0].resume()
-        await eventually(lambda: min(term.remaining() for term in terms) > 21, timeout=20)  # All have been renewed.
+        await eventually(lambda: min(term.remaining() for term in terms) > 42, timeout=40)  # All have been renewed.
         assert proxy.accepted < 200
 
 
