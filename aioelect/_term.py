@@ -1,4 +1,4 @@
-"""`Term`: what users get for a held lock. `_core/term.py` manages the lock behind it."""
+"""`Term`: what users get for a held lock. `_core/lifecycle.py` manages the lock behind it."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,1 +1,1 @@
-"""The store-independent lock algorithm. Start with `acquire.py`, then read `renewal.py`, `term.py` and `work.py`."""
+"""The store-independent lock algorithm. Read `acquire.py` first, then `renewal.py`, `lifecycle.py` and `work.py`."""

@@ -16,7 +16,7 @@ from aioelect._arguments import make_settings
 from aioelect._core import timing
 from aioelect._core.acquire import acquire
 from aioelect._core.backoff import Backoff
-from aioelect._core.term import LockTerm
+from aioelect._core.lifecycle import LockTerm
 from aioelect._redispy.blocks import Block, Blocks, Hold
 from aioelect._redispy.errors import translating
 from aioelect._util import validation

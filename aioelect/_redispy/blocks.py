@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from aioelect._core.term import LockTerm
+from aioelect._core.lifecycle import LockTerm
 
 
 class Hold(NamedTuple):

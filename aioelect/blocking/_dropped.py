@@ -3,7 +3,7 @@
 import weakref
 from collections.abc import Callable
 
-from aioelect._core.term import LockTerm, State
+from aioelect._core.lifecycle import LockTerm, State
 from aioelect._util.log import logger
 from aioelect.blocking._loop import background_loop
 

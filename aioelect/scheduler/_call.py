@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
-from aioelect._core.term import LockTerm
+from aioelect._core.lifecycle import LockTerm
 from aioelect._util import clock
 from aioelect._util.tasks import current_task, join
 from aioelect.errors import AioelectError

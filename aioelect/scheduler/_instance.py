@@ -8,10 +8,10 @@ from functools import partial
 from typing import TypeVar
 
 from aioelect._core.backoff import Backoff
+from aioelect._core.lifecycle import LockTerm
 from aioelect._core.poller import Poller
 from aioelect._core.records import Records
 from aioelect._core.settings import Settings
-from aioelect._core.term import LockTerm
 from aioelect._util.tasks import join, spawn, wait_fully
 from aioelect.errors import StoreError
 from aioelect.scheduler._index import Index
