@@ -24,7 +24,7 @@ from aioelect._core.store import Claim, Granted, Locking
 from aioelect._core.work import Work, thread_is_cancelled
 from aioelect._term import Term, check_loop
 from aioelect._util import clock
-from aioelect._util.tasks import Signal, current_task, spawn, wait_fully
+from aioelect._util.tasks import Signal, current_task, has_failed, spawn, wait_fully
 from aioelect.errors import LeaseLost, LossReason, NotHeld, StoreError, UsageError
 
 R = TypeVar("R")
@@ -33,6 +33,8 @@ _LOSSES = {
     "expired": "no renewal was confirmed in time (the store didn't respond, or the event loop was blocked)",
     "taken": "it has been deleted from the store, or another holder has acquired it",
     "overrun": "its work was still running one ttl after it was cancelled",
+    "abandoned": "its task failed or was cancelled without leaving the `async with` block, so the lock is no longer "
+    "renewed. Start a generator in the task that will finish it, and close it with contextlib.aclosing()",
 }
 _LEASE_EXPIRED = "its deadline passed (call term.renew() within 0.8 ttl, or use a FencedLock, which renews itself)"
 
@@ -86,6 +88,7 @@ class LockTerm:
         self.error: BaseException | None = None  # the first error raised by one of the term's tasks
         self.block_scope: nesting.Scope | None = None
         self._overran = False
+        self._abandoned = False
         self._in_store = InStore.HELD
         self._observers: list[Callable[[], object]] = []
         self._settings = settings
@@ -156,11 +159,11 @@ class LockTerm:
         await self._renewal.renew_now()
         self.check()
 
-    def expire(self) -> None:
-        """Treat the term as expired now, and leave its lock in the store. Any open block is forgotten."""
+    def expire(self, reason: LossReason = "expired") -> None:
+        """Treat the term as lost now, and leave its lock in the store. Any open block is forgotten."""
         self._close_block()
         self._work.untrack()
-        self._lose("expired")
+        self._lose(reason)
 
     def _on_renewed(self) -> None:
         self._settings.emit(events.Renewed(self.name, self._settings.kind, self.public, clock.now() - self._began))
@@ -203,10 +206,25 @@ class LockTerm:
         """Whether a `with` block has been entered, and has neither exited nor released the lock."""
         return self.block_scope is not None and self.block_scope.held is not None
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the block's task has failed or was cancelled without leaving it, as happens in a generator."""
+        task = self._work.block_task  # it may have ended just now, before its callback has run
+        return self._abandoned or (task is not None and has_failed(task))
+
     def enter_block(self, caller: object) -> None:
         """Register a task's or thread's `with` block as work. A task is cancelled if the lock is lost."""
-        self._work.enter_block(caller if isinstance(caller, asyncio.Task) else None)
+        task = caller if isinstance(caller, asyncio.Task) else None
+        self._work.enter_block(task)
         self.block_scope = nesting.Scope(self._settings, self, caller)
+        if task:
+            task.add_done_callback(self._on_block_task_done)
+
+    def _on_block_task_done(self, _: object) -> None:
+        self._abandoned = self.is_abandoned
+        self._work.forget_block_task()  # its traceback or result would keep a dropped generator alive
+        if self._abandoned:
+            self.expire("abandoned")  # another task may still be running the generator, so a release is not safe
 
     async def exit_block(self, error: BaseException | None) -> bool:
         """Release the lock because its `async with` block has exited. `error` is the block's exception, if any.
@@ -219,6 +237,8 @@ class LockTerm:
         check_loop(self)
         cancelled_by_us = self._close_block() and isinstance(error, asyncio.CancelledError)
         await self.end(keep_draining=error is None)
+        if self._abandoned and self._in_store is InStore.LEFT_TO_EXPIRE:
+            await self._send_release(keep_place=False)
         if (error is None or cancelled_by_us) and (failure := self.error or self.loss):
             raise failure
         return cancelled_by_us
@@ -226,6 +246,8 @@ class LockTerm:
     def _close_block(self) -> bool:
         if self.block_scope:
             self.block_scope.close()
+        if task := self._work.block_task:
+            task.remove_done_callback(self._on_block_task_done)
         return self._work.exit_block()
 
     def start_task(self, function: Callable[[], Awaitable[object]]) -> asyncio.Future[None]:
@@ -392,5 +414,5 @@ class LockTerm:
 
     def _on_gone(self) -> None:
         self._in_store = InStore.FOUND_GONE
-        if self.state is State.ENDED:
+        if self.state is State.ENDED and not self._abandoned:  # an abandoned lock is meant to expire
             self._settings.emit(events.AlreadyLost(self.name, self._settings.kind, self.public))

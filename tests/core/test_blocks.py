@@ -1,0 +1,168 @@
+"""Blocks in async generators, which can outlive the task that has entered them."""
+
+import asyncio
+import gc
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+
+import pytest
+
+from aioelect import Elector, FencedLock, Lease, LeaseLost, Semaphore, Term
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever, is_held, stopwatch
+
+Block = AbstractAsyncContextManager[Term]
+Stream = AsyncGenerator[Term, None]
+
+BLOCKS: dict[str, Callable[[MemoryStore], Block]] = {
+    "lock": lambda store: FencedLock(store, "a"),
+    "lease": lambda store: Lease(store, "a"),
+    "permit": lambda store: Semaphore(store, "a", permits=1),
+    "lead": lambda store: Elector(store, "a").lead(),
+}
+
+
+async def stream(block: Block) -> Stream:
+    async with block as term:
+        yield term
+
+
+async def abandon(chunks: Stream, error: type[BaseException] = OSError) -> Term:
+    """Start a generator in a task that fails after the first chunk."""
+    terms = []
+
+    async def consume() -> None:
+        terms.append(await anext(chunks))
+        raise error
+
+    with suppress(error):
+        await asyncio.create_task(consume())
+    return terms[0]
+
+
+@pytest.mark.parametrize("error", [OSError, asyncio.CancelledError])
+@pytest.mark.parametrize("kind", BLOCKS)
+@virtual_time
+async def test_abandoned_block_expires_with_one_warning(
+    kind: str, error: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    store, elapsed = MemoryStore(), stopwatch()
+    await abandon(chunks := stream(BLOCKS[kind](store)), error)
+    async with asyncio.timeout(60), BLOCKS[kind](store):
+        assert elapsed() == 15
+    await chunks.aclose()
+    (warning,) = caplog.messages
+    assert "Start a generator in the task that will finish it" in warning
+
+
+@virtual_time
+async def test_tasks_of_an_abandoned_block_are_cancelled() -> None:
+    child = asyncio.get_running_loop().create_future()
+
+    async def wait() -> None:
+        await child
+
+    async def with_child() -> Stream:
+        async with FencedLock(MemoryStore(), "a") as term:
+            term.start_soon(wait)
+            await asyncio.sleep(1)
+            yield term
+
+    await abandon(chunks := with_child())
+    await asyncio.sleep(0.1)
+    assert child.cancelled()
+    await chunks.aclose()
+
+
+@pytest.mark.parametrize("fails", [True, False])
+@virtual_time
+async def test_dropped_generator_is_closed_and_releases_its_lock(fails: bool) -> None:
+    store = MemoryStore()
+    lock = FencedLock(store, "a")
+
+    async def consume() -> Stream:
+        await anext(chunks := stream(lock))
+        if fails:
+            raise OSError
+        return chunks
+
+    await asyncio.gather(consume(), return_exceptions=True)
+    await asyncio.sleep(1)
+    gc.collect()
+    await asyncio.sleep(1)
+    assert not await is_held(store)
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+@virtual_time
+async def test_closing_an_abandoned_generator_leaves_the_successor_its_lock(permits: int) -> None:
+    shared = Semaphore(MemoryStore(), "a", permits=permits)
+    await abandon(chunks := stream(shared))
+    async with shared as successor:
+        await asyncio.ensure_future(chunks.aclose())
+        await asyncio.sleep(60)
+        successor.check()
+    async with shared as term:
+        term.check()
+
+
+@virtual_time
+async def test_elector_can_lead_again_before_its_abandoned_block_is_closed() -> None:
+    elector = Elector(MemoryStore(), "a")
+    await abandon(chunks := stream(elector.lead()))
+    await asyncio.sleep(1)
+    async with elector.lead():
+        await chunks.aclose()
+        assert elector.is_leader and elector.is_running
+
+
+@virtual_time
+async def test_block_stays_renewed_after_its_task_has_ended_normally() -> None:
+    chunks = stream(FencedLock(MemoryStore(), "a"))
+    term = await asyncio.ensure_future(anext(chunks))
+    await asyncio.sleep(60)
+    term.check()
+    await chunks.aclose()
+
+
+@virtual_time
+async def test_task_that_finishes_an_abandoned_generator_learns_of_the_loss_and_releases_the_lock() -> None:
+    store = MemoryStore()
+    await abandon(chunks := stream(FencedLock(store, "a")))
+    await asyncio.sleep(1)
+    assert await is_held(store)
+    with pytest.raises(LeaseLost) as lost:
+        await anext(chunks)
+    assert lost.value.reason == "abandoned"
+    assert not await is_held(store)
+
+
+@virtual_time
+async def test_loss_between_two_chunks_does_not_keep_the_process_out() -> None:
+    store = Faults(MemoryStore())
+    chunks = stream(FencedLock(store, "a"))
+
+    async def consume() -> None:
+        await store.lose(await anext(chunks))
+        await forever()
+
+    await asyncio.wait([asyncio.create_task(consume())])
+    async with FencedLock(store, "a", wait=1):
+        await chunks.aclose()
+
+
+@virtual_time
+async def test_asyncio_still_reports_the_exception_of_the_failed_task() -> None:
+    reported: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["message"]))
+
+    async def consume() -> None:
+        await anext(chunks)
+        raise OSError
+
+    chunks = stream(FencedLock(MemoryStore(), "a"))
+    await asyncio.wait([asyncio.create_task(consume())])
+    await asyncio.sleep(1)
+    gc.collect()
+    assert reported == ["Task exception was never retrieved"]
+    await chunks.aclose()
