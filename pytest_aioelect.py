@@ -61,5 +61,5 @@ def aioelect_redis_url(_aioelect_server: str) -> str:
 def _aioelect_server() -> Iterator[str]:
     from aioelect.testing._embedded import embedded_server  # noqa: PLC0415
 
-    with embedded_server() as url:
-        yield url
+    with embedded_server() as server:
+        yield server.url

@@ -39,12 +39,12 @@ class Event(NamedTuple):
 
 
 def run_demo() -> tuple[list[Event], list[Event]]:
-    """Return the events of the election (steps 1 to 3) and of the fenced write (step 5)."""
+    """Return the events of the election (steps 1 to 4) and of the fenced write (step 6)."""
     command = [str(Path(sys.executable).with_name("aioelect")), "demo"]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout  # noqa: S603
     if "machine is busy" in output:
         sys.exit("The demo had to repeat a step. Run this script again when the machine is idle.")
-    election, _, fenced = re.split(r"^[45]  .+$", output, flags=re.MULTILINE)
+    election, _, fenced = re.split(r"^[56]  .+$", output, flags=re.MULTILINE)
     return parse(election), parse(fenced)
 
 
@@ -59,17 +59,22 @@ def find(events: list[Event], text: str) -> list[Event]:
 
 
 def draw_election(axes: Axes, events: list[Event]) -> None:
-    """Draw three leaders in a row: the first is shut down, and the second is killed."""
-    first, second, third = find(events, "is the leader")
-    (sigterm,), (sigkill,), (stopped,) = find(events, "SIGTERM"), find(events, "SIGKILL"), find(events, "has stopped")
+    """Draw three leaders in a row: the first comes through a restart of Redis and is shut down, and the second is killed."""
+    first, again, second, third = find(events, "is the leader")
+    (sigterm,), (sigkill,), (deposed, stopped) = (find(events, text) for text in ("SIGTERM", "SIGKILL", "has stopped"))
+    down, up = find(events, "the server is")
     end = events[-1].at
     set_up(axes, "Leader election, with a ttl of 3 s", [first.process, second.process, third.process], end)
 
-    for row, (elected, until) in enumerate([(first, stopped.at), (second, sigkill.at), (third, end)]):
+    for row, (elected, until) in enumerate([(first, deposed.at), (second, sigkill.at), (third, end)]):
         axes.plot([0, elected.at], [row, row], color=GREY, linestyle=":", linewidth=1.2)
         bar(axes, row, elected.at, until, "leader")
+    bar(axes, 0, again.at, stopped.at, "re-elected")
+    axes.plot([again.at, again.at], [-0.36, 0.36], color="white", linewidth=1)
+    axes.axvspan(down.at, up.at, color=RED, alpha=0.2, linewidth=0)
+    axes.text(up.at, 1.72, " Redis restarts empty: the followers stand back", va="center_baseline", color=RED)
     mark(axes, 0, sigterm.at, "o", GREY, f"SIGTERM: handover in {(second.at - sigterm.at) * 1000:.0f} ms")
-    mark(axes, 1, sigkill.at, "X", RED, f"kill -9: takeover in {third.at - sigkill.at:.1f} s, when the lock expires")
+    mark(axes, 1, sigkill.at, "X", RED, f"kill -9: takeover in {third.at - sigkill.at:.1f} s")
 
 
 def draw_late_write(axes: Axes, events: list[Event]) -> None:

@@ -5,6 +5,10 @@ import json
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+# A store that keeps losing its data must not keep a dead member in the group. One restoration would be too few, because
+# a live member may need longer to reconnect than the store needs to restart again.
+_MAX_RESTORATIONS = 2
+
 
 @dataclass(slots=True)
 class Member:
@@ -16,12 +20,14 @@ class Member:
             then, it takes no work away from members that have.
         data: the fields that `Partitions` or the scheduler store about the member, and any fields that were written by
             a later version of aioelect.
+        restored: how often the roster has been lost and restored since the member itself last read it.
     """
 
     identity: str
     slot: int
     proven: bool = False
     data: dict[str, Any] = field(default_factory=dict)
+    restored: int = 0
 
 
 @dataclass(slots=True)
@@ -37,7 +43,13 @@ class Roster:
         try:
             data = json.loads(record or "")
             members = {
-                key: Member(str(each.pop("identity")), int(each.pop("slot")), bool(each.pop("proven")), each)
+                key: Member(
+                    str(each.pop("identity")),
+                    int(each.pop("slot")),
+                    bool(each.pop("proven")),
+                    each,
+                    int(each.pop("restored", 0)),
+                )
                 for key, each in data.pop("members").items()
             }
         except (ValueError, TypeError, AttributeError, KeyError):
@@ -47,10 +59,17 @@ class Roster:
     def encode(self) -> str:
         """Serialize the roster. Equal rosters produce identical records."""
         members = {
-            key: member.data | {"identity": member.identity, "slot": member.slot, "proven": member.proven}
+            key: member.data
+            | {"identity": member.identity, "slot": member.slot, "proven": member.proven, "restored": member.restored}
             for key, member in self.members.items()
         }
         return json.dumps(self.data | {"members": members}, sort_keys=True, separators=(",", ":"))
+
+    def mark_restored(self) -> None:
+        """Note that this copy replaces a lost roster. Drop the members that didn't return after earlier losses."""
+        self.members = {key: member for key, member in self.members.items() if member.restored < _MAX_RESTORATIONS}
+        for member in self.members.values():
+            member.restored += 1
 
     def successors(self, key: str) -> list[str]:
         """Return the IDs of the members that the member `key` must check for crashes.

@@ -12,37 +12,59 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from aioelect.testing._workspace import temporary_workspace
+from aioelect.testing._workspace import Workspace, temporary_workspace
 
 _ATTEMPTS = 5  # another program may bind the free port before the server does
 _START_TIMEOUT = 30.0
 
 
+class EmbeddedServer:
+    """A server on one port. It saves nothing, so it is empty after each start."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        self._workspace = workspace
+        self._port = _free_port()
+        self._process: subprocess.Popen[bytes] | None = None
+        self.url = f"redis://127.0.0.1:{self._port}"
+
+    def start(self) -> None:
+        """Start the server, and wait until it is ready. Raise OSError if it cannot be started."""
+        binary, log = _find_binary(), self._workspace.folder / "server.log"
+        with log.open("wb") as output:
+            self._process = subprocess.Popen(  # noqa: S603
+                [binary, "--bind", "127.0.0.1", "--port", str(self._port), "--save", ""],
+                cwd=self._workspace.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                process_group=self._workspace.group,
+            )
+        if not _wait_until_ready(self._process, log):
+            raise OSError(f"{binary} did not start:\n{log.read_text(errors='replace')[-1000:]}")
+
+    def kill(self) -> None:
+        """Kill the server, if it is running."""
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+
+
 @contextmanager
-def embedded_server() -> Iterator[str]:
-    """Run a server for the duration of a block, and yield its URL. Raise OSError if the server cannot be started."""
-    binary = _find_binary()
+def embedded_server() -> Iterator[EmbeddedServer]:
+    """Run a server for the duration of a block. Raise OSError if the server cannot be started."""
     with temporary_workspace() as workspace:
-        log = workspace.folder / "server.log"
-        for _ in range(_ATTEMPTS):
-            port = _free_port()
-            with log.open("wb") as output:
-                server = subprocess.Popen(  # noqa: S603
-                    [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""],
-                    cwd=workspace.folder,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    process_group=workspace.group,
-                )
+        for attempt in range(1, _ATTEMPTS + 1):
+            server = EmbeddedServer(workspace)
             try:
-                if _wait_until_ready(server, log):
-                    yield f"redis://127.0.0.1:{port}"
-                    return
+                server.start()
+            except OSError:
+                if attempt == _ATTEMPTS:
+                    raise
+            else:
+                yield server
+                return
             finally:
                 server.kill()
-                server.wait()
-        raise OSError(f"{binary} did not start:\n{log.read_text(errors='replace')[-1000:]}")
 
 
 def _find_binary() -> Path:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(240)
 async def test_demo_runs_all_steps_and_cleans_up(shell: Shell, tmp_path: Path) -> None:
     demo = shell.aioelect("demo", TMPDIR=str(tmp_path))
     assert await demo.exited(200) == 0, demo.out + demo.err
-    for verdict in ("one of three", "handover", "takeover", "qty = 120", "qty = 95"):
+    for verdict in ("one of three", "still one leader", "handover", "takeover", "qty = 120", "qty = 95"):
         assert f"=> {verdict}" in demo.out
     assert not demo.family() and not list(tmp_path.glob("aioelect-*"))
 

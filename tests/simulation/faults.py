@@ -191,15 +191,14 @@ async def long_outage(cluster: Cluster, server: str) -> None:
             redis.start(keep_data=True)
 
 
-async def data_loss(cluster: Cluster, server: str) -> None:
+async def data_loss(cluster: Cluster, server: str, downtime: float | None = None) -> None:
+    stopped_at = cluster.world.now
     with cluster.health.incident(server, Severity.DISABLING, "restarts without its data"):
         cluster.servers[server].stop()
-        await asyncio.sleep(_ttls(cluster, 0, cluster.random.choice([0.1, 2])))
+        await asyncio.sleep(downtime or _ttls(cluster, 0, cluster.random.choice([0.1, 2])))
         cluster.servers[server].start(keep_data=False)
-        cluster.health.data_lost = True
-        if len(cluster.servers) == 1:
-            cluster.health.locks_forgotten_at = cluster.world.now
-        else:  # a quorum must stay safe even if a majority loses its locks at the same time
+        cluster.health.note_data_loss(stopped_at)
+        if len(cluster.servers) > 1:  # a quorum must stay safe even if a majority loses its locks at the same time
             for other in cluster.servers.values():
                 if other.name != server and cluster.random.random() < 0.5:
                     with cluster.health.incident(other.name, Severity.DISABLING, "is flushed"):
@@ -209,15 +208,14 @@ async def data_loss(cluster: Cluster, server: str) -> None:
 async def old_snapshot(cluster: Cluster, server: str) -> None:
     redis = cluster.servers[server]
     snapshot = copy.deepcopy(redis.keyspace, {id(redis): redis})  # the keyspace refers to its server's clock
-    await asyncio.sleep(_ttls(cluster, 0.1, 3))
+    await asyncio.sleep(age := _ttls(cluster, 0.1, 3))
+    stopped_at = cluster.world.now
     with cluster.health.incident(server, Severity.DISABLING, "restarts from an older snapshot"):
         redis.stop()
         await asyncio.sleep(_ttls(cluster, 0, cluster.random.choice([0.1, 2])))
         redis.keyspace = snapshot
         redis.start(keep_data=True)
-        cluster.health.data_lost = True
-        if len(cluster.servers) == 1:
-            cluster.health.locks_forgotten_at = cluster.world.now
+        cluster.health.note_data_loss(stopped_at, age)
 
 
 async def hang(cluster: Cluster, server: str) -> None:

@@ -69,10 +69,14 @@ class Processes:
 
     def send_signal(self, who: str, number: signal.Signals) -> float:
         """Send a signal to a process, and return the time just before it was sent."""
-        sent_at = time.monotonic()
+        sent_at = self.announce(f"{number.name} to {who}")
         self._processes[who].send_signal(number)
-        self._print(sent_at, " ", click.style(f"{number.name} to {who}", fg="red", bold=True))
         return sent_at
+
+    def announce(self, fault: str) -> float:
+        """Print a fault that the demo causes, and return the current time."""
+        self._print(time.monotonic(), " ", click.style(fault, fg="red", bold=True))
+        return time.monotonic()
 
     def wait_for(self, event: str, letters: str, *, since: float = 0.0) -> Report:
         """Print reports until one of the processes in `letters` has reported the event, and return that report."""
@@ -91,9 +95,9 @@ class Processes:
         logs = "".join((self._workspace.folder / f"{who}.log").read_text()[-500:] for who in letters)
         raise StepFailed(f"{', '.join(letters)} did not report the event {event!r}\n{logs}".strip())
 
-    def who_reported(self, event: str) -> set[str]:
-        """Return the processes that have reported an event so far."""
-        return {found.who for found in self._reports if found.event == event}
+    def who_reported(self, event: str, *, since: float = 0.0) -> set[str]:
+        """Return the processes that have reported an event since a time."""
+        return {found.who for found in self._reports if found.event == event and found.at >= since}
 
     def _start(self, module: str, who: str) -> subprocess.Popen[bytes]:
         with (self._workspace.folder / f"{who}.log").open("wb") as log:

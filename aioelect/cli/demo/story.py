@@ -16,7 +16,7 @@ from aioelect import FencedLock
 from aioelect._util.passwords import masked
 from aioelect.cli.address import open_store
 from aioelect.cli.demo.processes import Processes, Report, StepFailed
-from aioelect.testing._embedded import embedded_server
+from aioelect.testing._embedded import EmbeddedServer, embedded_server
 from aioelect.testing._workspace import Workspace, temporary_workspace
 
 _PLAIN = "UPDATE stock SET qty = :qty"
@@ -33,25 +33,26 @@ class TooBusy(StepFailed):
 @click.command()
 @click.option("--store", "url", metavar="URL", help="Use the store at this URL instead of starting a temporary server.")
 def demo(url: str | None) -> None:
-    """Watch an election, a deploy, a crash and a late write.
+    """Watch an election, a server restart, a deploy, a crash and a late write.
 
-    The demo uses real processes and signals, and takes about 15 seconds. The exit code is 1 if a step fails.
+    The demo uses real processes and signals, and takes about 20 seconds. The exit code is 1 if a step fails.
     """
     with ExitStack() as stack:
         try:
-            address = url or stack.enter_context(embedded_server())
+            server = None if url else stack.enter_context(embedded_server())
         except OSError as error:
             raise click.ClickException(f"{error}\nTo use your own server, pass --store redis://localhost") from None
+        address = server.url if server else str(url)
         asyncio.run(_try_lock(address))
         click.echo(f"Real processes and signals, on {'your' if url else 'a temporary'} server at {masked(address)}")
-        _run_step(partial(_election, address), ttl=3.0)
+        _run_step(partial(_election, address, server), ttl=3.0)
         _heading(
-            "4  A late write, without fencing",
+            "5  A late write, without fencing",
             "A checks its lock, and is then paused just before it writes qty = 120 to\n"
             f"SQLite. The lock expires, and B acquires it and writes qty = 95.\n{_PLAIN}",
         )
         _run_step(partial(_late_write, address, _PLAIN), ttl=0.3)
-        _heading("5  The same late write, with fencing", _FENCED)
+        _heading("6  The same late write, with fencing", _FENCED)
         _run_step(partial(_late_write, address, _FENCED), ttl=0.3)
         _heading("In your own code", _NEXT)
 
@@ -75,7 +76,7 @@ def _run_step(step: Callable[[Workspace, float], None], ttl: float) -> None:
             click.secho(f"   This machine is busy. Repeating the step with a ttl of {ttl:g} s.", dim=True)
 
 
-def _election(url: str, workspace: Workspace, ttl: float) -> None:
+def _election(url: str, server: EmbeddedServer | None, workspace: Workspace, ttl: float) -> None:
     _heading("1  Three instances, one leader", f"Each instance runs: await Elector(store, name, ttl={ttl:g}).run(work)")
     workers, name = Processes("worker", "ABC", workspace), _new_name()
     for who in "ABC":
@@ -88,23 +89,43 @@ def _election(url: str, workspace: Workspace, ttl: float) -> None:
         workers.who_reported("job 1") == {first.who},
     )
 
-    _heading("2  A rolling deploy", "On SIGTERM, the leader finishes its job, and then releases the lock.")
+    if server:
+        _heading("2  Redis restarts empty", "The lock is gone, but the followers notice the loss, and stand back.")
+        first = _restart(server, workers, first)
+    else:
+        _heading("2  Redis restarts empty", "This step is skipped, because the server is yours.")
+
+    _heading("3  A rolling deploy", "On SIGTERM, the leader finishes its job, and then releases the lock.")
     sent_at = workers.send_signal(first.who, signal.SIGTERM)
-    stopped = workers.wait_for("stopped", first.who)
+    stopped = workers.wait_for("stopped", first.who, since=first.at)
     second = _next_leader(workers, since=sent_at, resigned={first.who})
     claim = f"handover in {(second.at - sent_at) * 1000:.0f} ms, with no overlap and a higher token"
     _verdict(claim, stopped.at < second.at and first.token < second.token)
 
-    _heading("3  A crash", "A killed leader can't release its lock, so the lock has to expire first.")
+    _heading("4  A crash", "A killed leader can't release its lock, so the lock has to expire first.")
     sent_at = workers.send_signal(second.who, signal.SIGKILL)
-    third = _next_leader(workers, since=sent_at, resigned={first.who})
+    third = _next_leader(workers, since=sent_at, resigned=set())
     _verdict(f"takeover in {third.at - sent_at:.1f} s (ttl {ttl:g} s), with a higher token", second.token < third.token)
+
+
+def _restart(server: EmbeddedServer, workers: Processes, leader: Report) -> Report:
+    killed_at = workers.announce("the server is killed")
+    server.kill()
+    time.sleep(0.3)
+    server.start()
+    workers.announce("the server is back, without its data")
+    stopped = workers.wait_for("stopped", leader.who)
+    elected = _next_leader(workers, since=killed_at, resigned={leader.who})
+    _verdict(
+        "still one leader at a time, with a higher token", stopped.at < elected.at and leader.token < elected.token
+    )
+    return elected
 
 
 def _next_leader(workers: Processes, *, since: float, resigned: set[str]) -> Report:
     leader = workers.wait_for("elected", "ABC", since=since)
     workers.wait_for("job 3", "ABC", since=leader.at)
-    if workers.who_reported("stopped") != resigned:
+    if workers.who_reported("stopped", since=since) != resigned:
         raise TooBusy("the leader could not renew its lock")
     return leader
 
