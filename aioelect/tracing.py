@@ -57,7 +57,7 @@ class Tracing:
                 _end(
                     self._spans.pop(lifecycle_of(event.term), trace.INVALID_SPAN),
                     event.reason,
-                    ok=event.reason == "released",
+                    ok=event.reason in ("released", "lapsed"),
                 )
             case events.JobEnded():
                 span = self._start("aioelect.job", event, ago=event.duration or 0.0)

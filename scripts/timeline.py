@@ -59,7 +59,7 @@ def find(events: list[Event], text: str) -> list[Event]:
 
 
 def draw_election(axes: Axes, events: list[Event]) -> None:
-    """Draw three leaders in a row: the first comes through a restart of Redis and is shut down, and the second is killed."""
+    """Draw a restart of Redis, and three leaders in a row: the first is shut down, and the second is killed."""
     first, again, second, third = find(events, "is the leader")
     (sigterm,), (sigkill,), (deposed, stopped) = (find(events, text) for text in ("SIGTERM", "SIGKILL", "has stopped"))
     down, up = find(events, "the server is")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, Partitions, UsageError
+from aioelect import ConfigurationError, Elector, Partitions, Scheduler, StoreRejected, UsageError
 from aioelect.health import Health
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever
@@ -65,3 +65,18 @@ async def test_stop_outside_the_event_loop_raises(in_another_loop: bool) -> None
     async with Elector(MemoryStore(), "a", ttl=600) as elector:
         with pytest.raises(UsageError, match="call_soon_threadsafe"):
             await asyncio.to_thread(lambda: asyncio.run(stop()) if in_another_loop else elector.stop())
+
+
+@pytest.mark.parametrize(("reason", "is_retried"), [("unknown", True), ("authentication", False)])
+@virtual_time
+async def test_only_a_known_rejection_of_the_first_request_stops_a_service(reason: str, is_retried: bool) -> None:
+    store = Faults(MemoryStore())
+    store.fail_next(1000, error=StoreRejected("the server's words", reason=reason))
+    elector, partitions, scheduler = Elector(store, "a"), Partitions(store, "a", count=1), Scheduler(store, "a")
+    scheduler.add(forever, 1)
+    async with elector.running(forever), partitions.running(forever), scheduler.running():
+        await asyncio.sleep(3)
+        assert all("the server's words" in each.health().problems[0] for each in (elector, partitions, scheduler))
+        store.heal()
+        await asyncio.sleep(30)
+        assert [each.health().leading for each in (elector, partitions, scheduler)] == [is_retried] * 3

@@ -9,7 +9,7 @@ from aioelect._core import timing
 from aioelect._core.event_log import log_throttled
 from aioelect._core.settings import Settings
 from aioelect._util import clock
-from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect.errors import UNKNOWN, StoreError, StoreRejected, StoreUnavailable
 from aioelect.events import RequestFailed, RequestType
 
 T = TypeVar("T")
@@ -29,7 +29,8 @@ class Backoff:
 
     Args:
         retry_rejected: when `StoreRejected` is retried. It usually means a wrong configuration. But once a request of a
-            long-running caller has succeeded, the cause is a change on the server that may be reverted.
+            long-running caller has succeeded, the cause is a change on the server that may be reverted. Such a
+            caller also retries an unknown rejection from the start, because that may be a temporary limit.
         give_up_after: the seconds of consecutive failures after which no error is retried.
     """
 
@@ -67,7 +68,7 @@ class Backoff:
         """Report a failure, and return the backoff in seconds. Raise the error if it must not be retried."""
         settings = self._settings
         error.name = settings.name
-        if isinstance(error, StoreRejected) and self._retry_rejected != "always":
+        if isinstance(error, StoreRejected) and not self._retries(error):
             raise error
         self.error = error
         self.failures += 1
@@ -77,3 +78,8 @@ class Backoff:
         if time_left <= 0:
             raise error
         return min(timing.backoff(settings.ttl, self.failures), time_left)
+
+    def _retries(self, rejection: StoreRejected) -> bool:
+        if self._retry_rejected == "after a success":
+            return rejection.reason == UNKNOWN
+        return self._retry_rejected == "always"

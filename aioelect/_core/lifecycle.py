@@ -85,6 +85,7 @@ class LockTerm:
         self.loop = asyncio.get_running_loop()
         self.state = State.HELD
         self.loss: LeaseLost | None = None
+        self.end_reason: events.EndReason = "released"  # meaningful only after the end
         self.error: BaseException | None = None  # the first error raised by one of the term's tasks
         self.block_scope: nesting.Scope | None = None
         self._overran = False
@@ -134,11 +135,6 @@ class LockTerm:
         """The error of the last renewal, or None if it succeeded."""
         return self._renewal.error
 
-    @property
-    def end_reason(self) -> events.EndReason:
-        """The reason why the term ended. It is meaningful only after the end."""
-        return self.loss.reason if self.loss else "released"
-
     def remaining(self) -> float:
         """Return the seconds until the deadline, or 0 if the term is not valid."""
         return self._renewal.remaining() if self._pid == os.getpid() else 0.0
@@ -176,6 +172,7 @@ class LockTerm:
             if not self._settings.auto_renew:  # a lease expires even if its block hangs
                 self._retire()
             is_expected = reason == "expired" and self._work.is_untracked and not self._settings.auto_renew
+            self.end_reason = "lapsed" if is_expected else reason
             if not is_expected:
                 self._settings.emit(events.Lost(self.name, self._settings.kind, self.public, self.loss))
 
@@ -388,7 +385,7 @@ class LockTerm:
         finally:
             was_gone = self._in_store is InStore.FOUND_GONE
             if was_gone and not self.loss:
-                self.loss = self._loss_error("taken")
+                self.loss, self.end_reason = self._loss_error("taken"), "taken"
             if not self.loop.is_closed():
                 self._advance(State.ENDED)
                 self._observers.clear()  # they refer to this object

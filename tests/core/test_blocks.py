@@ -93,13 +93,14 @@ async def test_dropped_generator_is_closed_and_releases_its_lock(fails: bool) ->
     assert not await is_held(store)
 
 
+@pytest.mark.parametrize("by_successor", [False, True])
 @pytest.mark.parametrize("permits", [1, 2])
 @virtual_time
-async def test_closing_an_abandoned_generator_leaves_the_successor_its_lock(permits: int) -> None:
+async def test_closing_an_abandoned_generator_leaves_the_successor_its_lock(permits: int, by_successor: bool) -> None:
     shared = Semaphore(MemoryStore(), "a", permits=permits)
     await abandon(chunks := stream(shared))
     async with shared as successor:
-        await asyncio.ensure_future(chunks.aclose())
+        await (chunks.aclose() if by_successor else asyncio.ensure_future(chunks.aclose()))
         await asyncio.sleep(60)
         successor.check()
     async with shared as term:

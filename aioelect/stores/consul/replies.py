@@ -5,7 +5,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from aioelect.errors import StoreRejected, StoreUnavailable
+from aioelect.errors import UNKNOWN, StoreRejected, StoreUnavailable
 
 
 class Reply(NamedTuple):
@@ -41,4 +41,4 @@ def parse(status: int, index: str | None, data: bytes) -> Reply:
     elif status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         raise StoreRejected("the value is too large for Consul: shorten the metadata or the record")
     message = f"unexpected reply (HTTP {status}: {text.strip()!r:.200}): check that the URL points to Consul's API"
-    raise StoreRejected(message, reason="configuration")
+    raise StoreRejected(message, reason=UNKNOWN)

@@ -11,7 +11,7 @@ from lightkube.models.authorization_v1 import ResourceAttributes, SelfSubjectAcc
 from lightkube.resources import authorization_v1, coordination_v1
 
 from aioelect._util.tasks import spawn
-from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect.errors import UNKNOWN, StoreError, StoreRejected, StoreUnavailable
 from aioelect.stores._cas.driver import Entry, Value
 from aioelect.stores.kubernetes.lease import decode, encode
 
@@ -156,4 +156,4 @@ def _from_status(status: int, failed: str, verb: str) -> StoreError:
     if status == HTTPStatus.FORBIDDEN:
         advice = f"the account needs a Role with the verb {verb!r} on leases in coordination.k8s.io"
         return StoreRejected(f"{failed}: {advice}", reason="permission")
-    return StoreRejected(failed)
+    return StoreRejected(failed, reason=UNKNOWN)

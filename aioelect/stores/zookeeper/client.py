@@ -16,7 +16,7 @@ from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.retry import KazooRetry
 from kazoo.security import make_digest_acl
 
-from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
+from aioelect.errors import UNKNOWN, StoreError, StoreRejected, StoreUnavailable
 
 _CONNECT_TIMEOUT = 10.0
 _SESSION_TIMEOUT = 30.0
@@ -123,7 +123,7 @@ def translate(error: exceptions.KazooException, path: str) -> StoreError:
         case exceptions.AuthFailedError() | exceptions.SessionClosedRequireSaslError():
             return StoreRejected("ZooKeeper rejects the login: check user= and password=", reason="authentication")
         case exceptions.BadArgumentsError() | exceptions.InvalidACLError() | exceptions.QuotaExceededError():
-            return StoreRejected(f"ZooKeeper rejects the request for {path} ({type(error).__name__})")
+            return StoreRejected(f"ZooKeeper rejects the request for {path} ({type(error).__name__})", reason=UNKNOWN)
         case _:
             return StoreUnavailable(f"ZooKeeper is unavailable ({type(error).__name__})", reason="connection")
 
