@@ -1,0 +1,53 @@
+"""`Hold`: one acquisition of a redis-py lock."""
+
+import weakref
+from contextlib import suppress
+from typing import NamedTuple
+
+from aioelect._core.lifecycle import LockTerm, State
+from aioelect._term import BaseTerm
+from aioelect.stores.redis.redispy import RedisPyStore
+
+
+class Hold(NamedTuple):
+    """One acquisition of a `Lock`."""
+
+    term: LockTerm
+    public: BaseTerm  # what `lock.term` returns; listeners get another object, so they don't keep this one alive
+    store: RedisPyStore
+    is_renewed: bool
+
+    @property
+    def value(self) -> bytes:
+        """The value of the key, which redis-py calls the token."""
+        return self.store.value(self.term.claim)
+
+    @property
+    def lasts_until_released(self) -> bool:
+        """Whether the lock is held, and is not going to expire."""
+        return (self.is_renewed or not self.store.expires) and self.term.is_valid
+
+    def covers(self, value: object) -> bool:
+        """Return whether the term can release the key with this value.
+
+        If not, only Redis knows whether the lock is held: the value comes from another acquisition, or the key may have
+        outlived its term.
+        """
+        return value == self.value and (self.is_renewed or not self.term.stopping)
+
+    def expire_when_dropped(self) -> None:
+        """End the term once neither the lock object nor the user refers to it. The key stays.
+
+        We don't learn of a release by another process, so the term and its timer would otherwise remain for weeks.
+        """
+        term = self.term
+        finalizer = weakref.finalize(self.public, expire_soon, term)
+        finalizer.atexit = False
+        term.add_observer(lambda: term.state >= State.RELEASING and finalizer.detach())
+
+
+def expire_soon(term: LockTerm) -> None:
+    """End a term without releasing its lock. Any thread may call this function."""
+    if term.is_valid:
+        with suppress(RuntimeError):  # the event loop has been closed
+            term.loop.call_soon_threadsafe(term.expire)
