@@ -17,17 +17,22 @@ from aioelect._core import timing
 from aioelect._core.acquire import acquire
 from aioelect._core.backoff import Backoff
 from aioelect._core.lifecycle import LockTerm
-from aioelect._redispy.blocks import Block, Blocks, Hold
+from aioelect._redispy.blocks import Block, Blocks
 from aioelect._redispy.errors import translating
+from aioelect._redispy.hold import Hold, expire_soon
+from aioelect._term import BaseTerm
 from aioelect._util import validation
-from aioelect.errors import AioelectError, ConfigurationError, LeaseLost, NotHeld, UsageError
+from aioelect.errors import AioelectError, ConfigurationError, LeaseLost, NotHeld, StoreUnavailable, UsageError
 from aioelect.stores.redis import store_for
-from aioelect.stores.redis.redispy import RedisPyStore
+from aioelect.stores.redis.redispy import RedisPyStore, cleanup_command
+from aioelect.stores.redis.transport import Command
 
 # redis-py's `acquire()` raises in an outage. Without a `blocking_timeout`, ours does so after this many seconds.
 _MAX_OUTAGE = 3.0
 
 _block_stores: WeakValueDictionary[object, RedisPyStore] = WeakValueDictionary()
+# The terms of the locks without a timeout, by connections, name and value, for a release through another object.
+_untimed_terms: WeakValueDictionary[object, LockTerm] = WeakValueDictionary()
 
 
 class Adapter:
@@ -35,11 +40,15 @@ class Adapter:
 
     Args:
         redis: an async client of the lock's server.
+        term_class: the async or the blocking `Term`.
     """
 
-    def __init__(self, lock: AsyncLock | SyncLock, redis: Redis | RedisCluster, *, renew: bool) -> None:
+    def __init__(
+        self, lock: AsyncLock | SyncLock, redis: Redis | RedisCluster, term_class: type[BaseTerm], *, renew: bool
+    ) -> None:
         _check_client(lock.redis)
         self._redis = redis
+        self._term_class = term_class
         self._renew_blocks = renew
         self._lock_name = lock.name
         self._local = lock.local  # the latest hold is kept beside redis-py's token, so `thread_local` applies to both
@@ -64,11 +73,11 @@ class Adapter:
         if getattr(self._local, "token", None) == hold.value:  # redis-py sets it only in the creating thread
             self._local.token = None
 
-    def term(self) -> LockTerm:
+    def term(self) -> BaseTerm:
         """Return the term of the current block, or else of the latest acquisition."""
         block = self.blocks.current()
         if hold := (block and block.hold) or self.latest:
-            return hold.term
+            return hold.public
         raise NotHeld(f"{self._settings.name!r} hasn't been acquired yet", name=self._settings.name)
 
     def wait(self, lock: AsyncLock | SyncLock, caller: object, blocking: bool | None, timeout: float | None) -> float:
@@ -86,19 +95,23 @@ class Adapter:
         self, timeout: float | None, wait: float, sleep: float, token: str | bytes | None, block: Block | None
     ) -> Hold:
         """Acquire the lock, on behalf of `block` if there is one. Raise `LockHeld` if it has another holder."""
-        renew = not timeout or (block is not None and self._renew_blocks)
+        renew = bool(timeout and block and self._renew_blocks)
+        chosen_value = None if token is None else self._encode(token)
         # Tasks that share a store queue inside the process, which is fair. That suits only blocks that are cancelled
         # when their lock is lost. Other holders may go on after their key has expired or has been deleted.
-        store = RedisPyStore(self._connections, sleep, None if token is None else self._encode(token))
-        if renew and block and not block.hold and isinstance(block.caller, asyncio.Task):
+        store = RedisPyStore(self._connections, sleep, chosen_value, expires=bool(timeout))
+        if renew and block and not block.hold and isinstance(block.caller(), asyncio.Task):
             store = _block_stores.setdefault((self._connections, sleep), store)
         settings = dataclasses.replace(self._settings, store=store, ttl=_ttl(timeout), auto_renew=renew)
         backoff = Backoff(settings, "acquire", give_up_after=_MAX_OUTAGE if wait == math.inf else math.inf)
         with translating(self._lock_name):
             term = await acquire(settings, None if wait == math.inf else wait, backoff)
-        hold = Hold(term, store.value(term.claim), renew)
+        hold = Hold(term, self._term_class(term), store, renew)
+        if not timeout:
+            _untimed_terms[self._connections, settings.name, hold.value] = term
+            hold.expire_when_dropped()
         if block and renew:
-            term.enter_block(block.caller)
+            term.enter_block(block.caller())
         else:
             term.untrack()
         if block:
@@ -112,6 +125,8 @@ class Adapter:
         if the lock is renewed automatically, and ends the term otherwise.
         """
         if hold and hold.term.is_valid:
+            if not hold.store.expires:  # redis-py raises this for `timeout=None`, but not for 0
+                raise LockError("Cannot extend a lock with no timeout")  # type: ignore[no-untyped-call,unused-ignore]
             if seconds < (hold.term.claim.ttl if replace_ttl else 0):
                 if hold.is_renewed:
                     return 0, False
@@ -120,6 +135,26 @@ class Adapter:
                 with suppress(AioelectError):  # redis-py's own request follows, and reports the problem
                     await hold.term.renew()
         return seconds, replace_ttl
+
+    def check_released(self, hold: Hold, *, was_held: bool) -> None:
+        """Raise the error of a release through the term, if there is one."""
+        if not was_held:
+            self.raise_not_owned()
+        if not (hold.store.expires or hold.store.has_released):
+            name = self._settings.name
+            message = (
+                f"Redis has not confirmed the release of {name!r}, which has no timeout and may stay held: if Redis "
+                "doesn't recover within a minute, or this process exits first, delete the key"
+            )
+            with translating(self._lock_name):
+                raise StoreUnavailable(message, name=name, reason="timeout")
+
+    def prepare_plain_release(self, value: str | bytes) -> Command:
+        """Prepare for a release by redis-py's own script, and return the command to send after it."""
+        name = self._settings.name
+        if term := _untimed_terms.get((self._connections, name, self._encode(value))):
+            expire_soon(term)
+        return cleanup_command(name, self._connections.db)
 
     def check_not_superseded(self, caller: object) -> None:
         """Raise `LockLost` if `caller` is in a block, and redis-py's token is no longer that of its acquisition."""
@@ -144,7 +179,8 @@ def must_raise(error: RedisError, block_error: BaseException | None, *, raise_on
 
 
 def _ttl(timeout: float | None) -> float:
-    return validation.seconds("timeout", timeout or 15.0, minimum=0.1, maximum=timing.MAX_LEASE_TTL)
+    """Return the ttl of a term. Every term needs one, even if its key has no expiry."""
+    return validation.seconds("timeout", timeout or timing.MAX_LEASE_TTL, minimum=0.1, maximum=timing.MAX_LEASE_TTL)
 
 
 def _check_client(client: object) -> None:

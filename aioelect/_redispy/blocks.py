@@ -6,25 +6,9 @@ can therefore have several open blocks, and each must see and release only its o
 
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import NamedTuple
+from weakref import ref
 
-from aioelect._core.lifecycle import LockTerm
-
-
-class Hold(NamedTuple):
-    """One acquisition of a `Lock`. `value` is the value of its key, which redis-py calls the token."""
-
-    term: LockTerm
-    value: bytes
-    is_renewed: bool
-
-    def covers(self, value: object) -> bool:
-        """Return whether the term can release the key with this value.
-
-        If not, only Redis knows whether the lock is held: the value comes from another acquisition, or the key may have
-        been extended beyond the end of its term.
-        """
-        return value == self.value and (self.is_renewed or not self.term.stopping)
+from aioelect._redispy.hold import Hold
 
 
 @dataclass(eq=False, slots=True)
@@ -32,7 +16,7 @@ class Block:
     """A `with` block. It is open while it has a `hold`."""
 
     key: object  # equal for all objects of the same lock
-    caller: object  # the task or thread that has entered the block
+    caller: ref[object]  # the task or thread that has entered it; a failed task would keep its generator alive
     hold: Hold | None = None
 
 
@@ -44,11 +28,11 @@ class Blocks:
 
     def __init__(self, key: object) -> None:
         self._key = key
-        self._open: dict[Block, None] = {}  # oldest first
+        self._open: dict[Block, None] = {}  # in the order of their latest acquisitions
 
     def new(self, caller: object) -> Block:
         """Return a block that the current context is entering."""
-        block = Block(self._key, caller)
+        block = Block(self._key, ref(caller))
         _entered.set((block, *[outer for outer in _entered.get() if outer.hold]))
         return block
 
@@ -56,12 +40,13 @@ class Blocks:
         """Record that a block has acquired the lock."""
         if block.hold:  # the block has released or lost an earlier acquisition
             block.hold.term.expire()
+            self._open.pop(block, None)
         block.hold, self._open[block] = hold, None
 
     def close(self, block: Block) -> None:
         """Forget a block. This method is idempotent."""
         self._open.pop(block, None)
-        block.hold = block.caller = block.key = None  # the context keeps the block alive
+        block.hold = block.key = None  # the context keeps the block alive
 
     def current(self) -> Block | None:
         """Return the block in which the current code runs, or in which its task was started."""
@@ -72,16 +57,18 @@ class Blocks:
 
     def entered_by(self, caller: object) -> Block | None:
         """Return the current block, if `caller` has entered it."""
-        return block if (block := self.current()) and block.caller == caller else None
+        return block if (block := self.current()) and block.caller() is caller else None
 
-    def current_or_oldest(self) -> Block | None:
-        """Return the current block, or the oldest if it was entered in another context, as FastAPI's dependencies are.
+    def exiting(self, caller: object, error: BaseException | None) -> Block | None:
+        """Return the block that `caller` is exiting with `error`: its own, or else the oldest.
 
-        Only the newest block can hold the lock, so a wrong guess never releases a lock that is in use.
+        A generator may be closed anywhere, even inside its successor's block, so it always ends the oldest. Only the
+        newest block can hold the lock, so a wrong guess never releases a lock that is in use.
         """
-        return self.current() or next(iter(self._open.copy()), None)
+        own = None if isinstance(error, GeneratorExit) else self.entered_by(caller)
+        return own or next(iter(self._open.copy()), None)
 
     def would_wait_forever(self, caller: object) -> bool:
-        """Return whether `caller` is inside a block that keeps this lock renewed, on this object or on another."""
-        holds = [block.hold for block in _entered.get() if (block.key, block.caller) == (self._key, caller)]
-        return any(hold and hold.is_renewed and hold.term.is_valid for hold in holds)
+        """Return whether `caller` is inside a block of this lock that won't expire, on this object or on another."""
+        holds = [block.hold for block in _entered.get() if (block.key, block.caller()) == (self._key, caller)]
+        return any(hold and hold.lasts_until_released for hold in holds)
