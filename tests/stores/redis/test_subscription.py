@@ -13,13 +13,13 @@ from support.wait import eventually
 
 
 async def test_connection_that_drops_after_subscribing_backs_off(proxy: Proxy, name: str) -> None:
-    subscribed = asyncio.Event()
+    urgent_hints = asyncio.Semaphore(0)
     confirmations = proxy.reply("SUBSCRIBE", times=None).delay(0)
-    with RedisStore(proxy.client()).watch_record(name, lambda seconds: None if seconds else subscribed.set()):
+    with RedisStore(proxy.client()).watch_record(name, lambda seconds: None if seconds else urgent_hints.release()):
         for _ in range(5):
-            await subscribed.wait()
-            subscribed.clear()
+            await urgent_hints.acquire()  # subscribed
             proxy.cut()
+            await urgent_hints.acquire()  # disconnected
     *_, fourth, fifth = confirmations.hits
     assert fifth.at - fourth.at >= 0.8  # the backoff delays are at least 0.1, 0.2, 0.4 and 0.8 s
 
