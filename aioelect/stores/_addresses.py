@@ -10,6 +10,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from aioelect._util import validation
+from aioelect._util.passwords import Secret
 from aioelect.errors import ConfigurationError
 
 _ADDRESS = re.compile(r"(\[[\w:.%]+\]|[\w.-]+)(?::(\d{1,5}))?")
@@ -65,4 +66,4 @@ def check_login(user: str | None, password: str | None) -> tuple[str, str] | Non
     """Validate the arguments `user` and `password`, and return both, or None if neither is given."""
     if (user is None) != (password is None):
         raise ConfigurationError("user and password must be given together: pass both, or neither", reason="user")
-    return None if user is None or password is None else (user, password)
+    return None if user is None or password is None else (user, Secret(password))

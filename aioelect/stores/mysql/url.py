@@ -3,6 +3,7 @@
 import re
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
+from aioelect._util.passwords import has_misplaced_password
 from aioelect.errors import ConfigurationError
 
 # These options concern only the application's own queries. An unknown option is an error, since it may be for security.
@@ -28,11 +29,9 @@ _NO_TLS = {"ssl=false", "ssl_disabled=true", "ssl_mode=disabled"}
 
 def connect_arguments(url: str) -> dict[str, object]:
     """Validate a URL, and return the arguments for connecting to it."""
-    try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError:
-        raise _malformed() from None  # the message may quote a part of the password
+    if has_misplaced_password(url) or not _can_be_split(url):
+        raise _malformed()
+    parts = urlsplit(url)
     if not (re.fullmatch(r"(mysql|mariadb)(\+\w+)?", parts.scheme) and re.fullmatch(r"/[^/@]+", parts.path)):
         raise _malformed()
     pairs = parse_qsl(parts.query, keep_blank_values=True)
@@ -41,7 +40,7 @@ def connect_arguments(url: str) -> dict[str, object]:
         raise _invalid("has an option twice")
     return {
         "host": parts.hostname,
-        "port": port,
+        "port": parts.port,
         "user": unquote(parts.username or ""),
         "password": unquote_to_bytes(parts.password or ""),
         "database": unquote(parts.path[1:]),
@@ -49,6 +48,14 @@ def connect_arguments(url: str) -> dict[str, object]:
         "ssl": _tls({key: value for key, value in options.items() if key not in _IGNORED | _TIMEOUTS}),
         "allow_public_key_retrieval": True,  # MySQL's default login needs this without TLS, and PyMySQL does it too
     }
+
+
+def _can_be_split(url: str) -> bool:
+    try:
+        _ = urlsplit(url).port
+    except ValueError:  # it may quote a part of the password, so it must not become the `__context__` of our error
+        return False
+    return True
 
 
 def _tls(options: dict[str, str]) -> dict[str, object] | None:

@@ -6,12 +6,14 @@ settings. An option that isn't listed here therefore either takes effect or caus
 
 import inspect
 import itertools
+import re
 import ssl
 from collections.abc import Mapping, Sequence
-from urllib.parse import parse_qs, urlencode
+from urllib.parse import parse_qs, quote, urlencode
 
 import asyncpg
 
+from aioelect._util.passwords import ENCODING_ADVICE, has_misplaced_password
 from aioelect.errors import ConfigurationError
 
 Hosts = Sequence[Mapping[str, object]]
@@ -56,6 +58,8 @@ def parse_dsn(dsn: object, options: Mapping[str, object]) -> tuple[Hosts, int | 
     scheme, _, rest = dsn.partition("://") if isinstance(dsn, str) else ("", "", "")
     if scheme.partition("+")[0] not in ("postgresql", "postgres"):  # SQLAlchemy's URLs name a driver after the "+"
         raise _invalid("expected a URL string such as 'postgresql://user@host/database'")
+    if has_misplaced_password(str(dsn)):
+        raise _invalid(ENCODING_ADVICE)
     address, _, query_string = rest.partition("?")
     query = _parse_query(query_string)
     _remove_unsupported(query)
@@ -84,6 +88,10 @@ def _reject_unknown(options: Mapping[str, object]) -> None:
 def _url_per_host(address: str, query: dict[str, str]) -> list[str]:
     authority, _, database = address.partition("/")
     login, at, listed = authority.rpartition("@")
+    # asyncpg would take the rest of a password after "@" for the host, and a password without "@HOST" for the port.
+    login = quote(login, safe="%:", errors="surrogatepass")
+    if not all(re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host) for host in listed.split(",")):
+        raise _invalid("expected [USER:PASSWORD@]HOST[:PORT] with a numeric port")
     if listed:
         return [f"postgresql://{login}{at}{host}/{database}?{urlencode(query)}" for host in listed.split(",")]
     # The hosts may also be options, with one port for all of them or a port for each. asyncpg ignores empty options.
@@ -91,18 +99,16 @@ def _url_per_host(address: str, query: dict[str, str]) -> list[str]:
     if len(ports) not in (1, len(hosts)):
         raise _invalid("the option port must list either one port, or a port for each host")
     return [
-        f"postgresql://{address}?{urlencode({**query, 'host': host, 'port': port})}"
+        f"postgresql://{login}{at}/{database}?{urlencode({**query, 'host': host, 'port': port})}"
         for host, port in zip(hosts, itertools.cycle(ports))
     ]
 
 
 def _parse_query(query_string: str) -> dict[str, str]:
-    try:
-        query = parse_qs(query_string, strict_parsing=True)
-    except ValueError:
-        raise _invalid(
-            "expected name=value options after the '?'; if the password contains '?', URL-encode it"
-        ) from None
+    # The error of `strict_parsing` would quote the text, which may be a part of a password.
+    if query_string and not all("=" in option for option in query_string.split("&")):
+        raise _invalid("expected name=value options after the '?'; if the password contains '?' or '&', URL-encode it")
+    query = parse_qs(query_string)
     # SQLAlchemy lists several hosts by repeating the option.
     return {
         name: ",".join(values) if name == "host" else values[-1]
