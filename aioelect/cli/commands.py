@@ -13,7 +13,7 @@ from aioelect.cli.doctor import doctor
 from aioelect.cli.exits import Exit, exit_code
 from aioelect.cli.jobs import history, jobs
 from aioelect.cli.locks import ls, show, watch
-from aioelect.cli.output import warn
+from aioelect.cli.output import LogFormatter, warn
 from aioelect.cli.release import release, step_down
 from aioelect.cli.run.command import run
 
@@ -29,7 +29,9 @@ def cli() -> None:
 
 def run_command_line() -> int:
     """Run the chosen command, and return its exit code."""
-    logging.basicConfig(format="aioelect: %(message)s")
+    handler = logging.StreamHandler()
+    handler.setFormatter(LogFormatter())
+    logging.basicConfig(handlers=[handler])
     try:
         code = cli.main(prog_name="aioelect", standalone_mode=False) or 0
     except click.UsageError as error:

@@ -6,7 +6,7 @@ import click
 
 from aioelect import AioelectError, FencedLock, NotAcquired, StoreError
 from aioelect.cli.options import json_option, with_store
-from aioelect.cli.output import print_json
+from aioelect.cli.output import one_line, print_json
 from aioelect.events import Event, RequestFailed
 from aioelect.stores import DiagnosingStore, Finding, Store
 
@@ -37,9 +37,9 @@ async def doctor(store: Store, as_json: bool) -> int:
         print_json([finding._asdict() for finding in findings])
     else:
         for severity, check, message, advice in findings:
-            click.echo(click.style(f"{severity:<9}", fg=_COLOURS[severity]) + f"{check:<12} {message}")
+            click.echo(click.style(f"{severity:<9}", fg=_COLOURS[severity]) + f"{check:<12} {one_line(message)}")
             if advice:
-                click.echo(click.wrap_text(advice, initial_indent=" " * 22, subsequent_indent=" " * 22))
+                click.echo(click.wrap_text(one_line(advice), initial_indent=" " * 22, subsequent_indent=" " * 22))
     return max(_EXIT_CODES[finding.severity] for finding in findings)
 
 

@@ -155,7 +155,7 @@ def _render_jobs(statuses: Mapping[str, JobStatus]) -> RenderableType:
     ]
     if running:
         parts += ["", table(["running job", "instance", "started (UTC)", "duration", "attempt"], running)]
-    if problems := [f"  {job}: {one_line(text)}" for job, status in statuses.items() for text in _problems(status)]:
+    if problems := [one_line(f"  {job}: {text}") for job, status in statuses.items() for text in _problems(status)]:
         parts += ["", Text("Problems:", "bold"), *problems]
     return Group(*parts)
 
@@ -166,7 +166,7 @@ def _render_history(runs: Sequence[FinishedRun]) -> RenderableType:
     rows = [
         (
             format_due(run.due),
-            Text(run.outcome, _OUTCOMES.get(run.outcome, _UNKNOWN_OUTCOME)[1]),
+            Text(one_line(run.outcome), _OUTCOMES.get(run.outcome, _UNKNOWN_OUTCOME)[1]),
             format_duration(run.duration),
             run.attempts,
             run.identity,

@@ -1,6 +1,7 @@
 """Formatting and printing of messages, tables, times and JSON."""
 
 import json
+import logging
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
@@ -10,12 +11,30 @@ from rich.console import Console, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
+from aioelect._util.passwords import masked
+
 _UNLIMITED_WIDTH = 10_000
+
+
+class LogFormatter(logging.Formatter):
+    """Formats the library's log messages as `warn()` does."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        """Return the line for a record, without its traceback."""
+        return _diagnostic(record.message)
 
 
 def warn(message: object) -> None:
     """Print a message on stderr."""
-    click.echo(f"aioelect: {message}", err=True)
+    click.echo(_diagnostic(str(message)), err=True)
+
+
+def _diagnostic(message: str) -> str:
+    # Messages quote names, and a URL becomes a name if `--store` is forgotten. Masking the whole message would garble
+    # advice such as "pass user= and password=".
+    for url in (argument for argument in sys.argv if "://" in argument):
+        message = message.replace(url, masked(url)).replace(repr(url)[1:-1], masked(url))
+    return f"aioelect: {one_line(message)}"
 
 
 def print_json(value: object) -> None:
@@ -28,7 +47,7 @@ def report(message: str, result: object, *, as_json: bool) -> None:
     if as_json:
         print_json(result)
     else:
-        click.echo(message)
+        click.echo(one_line(message))
 
 
 def console() -> Console:
@@ -45,13 +64,15 @@ def table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     """Return a table that shows None as a dash. Long values are wrapped, never truncated."""
     result = Table(*(Column(header.upper(), overflow="fold") for header in headers), box=None, pad_edge=False)
     for row in rows:
-        result.add_row(*(cell if isinstance(cell, Text) else "-" if cell is None else str(cell) for cell in row))
+        result.add_row(
+            *(cell if isinstance(cell, Text) else "-" if cell is None else one_line(str(cell)) for cell in row)
+        )
     return result
 
 
 def one_line(text: str) -> str:
-    """Replace the line breaks and terminal control characters that an exception's text may contain."""
-    return "".join(character if character.isprintable() else " " for character in text)
+    """Make text from a store safe for a terminal: replace line breaks with spaces, and escape control characters."""
+    return "".join(each if each.isprintable() else " " if each.isspace() else ascii(each)[1:-1] for each in text)
 
 
 def seconds_since(time: datetime) -> float:
