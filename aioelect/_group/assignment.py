@@ -10,7 +10,7 @@ plan is stored in the roster, which is the record that lists the group's members
 
 from collections.abc import Collection
 
-from aioelect._group.roster import Roster
+from aioelect._group.roster import MAX_PARTITIONS, Roster
 
 
 def balance(roster: Roster) -> None:
@@ -22,7 +22,7 @@ def balance(roster: Roster) -> None:
     members = roster.members
     if not members:
         return
-    count = min(member.data["count"] for member in members.values())
+    count = min(member.data.get("count", MAX_PARTITIONS) for member in members.values())
     shares = {key: [n for n in member.data.get("partitions", ()) if n < count] for key, member in members.items()}
     eligible = _eligible(roster)
     share, extra = divmod(count - sum(len(shares[key]) for key in members.keys() - eligible), len(eligible))
@@ -50,8 +50,9 @@ def decline(roster: Roster, key: str, *, still: Collection[int], again: Collecti
     declined: dict[str, list[str]] = roster.data.get("declined", {})
     for number in again:
         declined[str(number)] = [*(other for other in declined.get(str(number), ()) if other != key), key]
+    kept = set(map(str, still))
     current = {
-        number: [other for other in keys if other in roster.members and (other != key or int(number) in still)]
+        number: [other for other in keys if other in roster.members and (other != key or number in kept)]
         for number, keys in declined.items()
     }
     roster.data["declined"] = {number: keys for number, keys in current.items() if keys}

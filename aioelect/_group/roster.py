@@ -5,6 +5,21 @@ import json
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from aioelect._util.decoding import parse_json, typed
+
+MAX_PARTITIONS = 1024
+_MAX_SLOT = 2**32
+
+# The types of the fields that `Partitions` and the scheduler keep in the `data` of a roster or a member.
+_DATA_TYPES = {
+    "count": int,
+    "partitions": tuple[int, ...],
+    "declined": dict[str, tuple[str, ...]],
+    "id": str,
+    "vacancies": int,
+    "vacant": tuple[str, ...],
+}
+
 
 @dataclass(slots=True)
 class Member:
@@ -30,19 +45,18 @@ class Roster:
 
     members: dict[str, Member] = field(default_factory=dict)
     data: dict[str, Any] = field(default_factory=dict)
+    was_corrupt: bool = False
 
     @classmethod
     def decode(cls, record: str | None) -> Self:
         """Parse a record. A corrupt record is treated as empty, which makes the members join again."""
         try:
-            data = json.loads(record or "")
-            members = {
-                key: Member(str(each.pop("identity")), int(each.pop("slot")), bool(each.pop("proven")), each)
-                for key, each in data.pop("members").items()
-            }
-        except (ValueError, TypeError, AttributeError, KeyError):
-            return cls()
-        return cls(members, data)
+            data = parse_json(record or "", dict)
+            members = typed("members", dict[str, dict], data.pop("members"))  # type: ignore[type-arg]
+            roster = cls({key: _decode_member(each) for key, each in members.items()}, _checked(data))
+        except (ValueError, KeyError):
+            return cls(was_corrupt=record is not None)
+        return roster if roster._is_consistent() else cls(was_corrupt=True)
 
     def encode(self) -> str:
         """Serialize the roster. Equal rosters produce identical records."""
@@ -74,3 +88,21 @@ class Roster:
         (rendezvous hashing), so all instances compute the same order.
         """
         return self.members[key].proven, hashlib.blake2b(f"{key}:{item}".encode(), digest_size=8).digest()
+
+    def _is_consistent(self) -> bool:
+        assigned = [number for member in self.members.values() for number in member.data.get("partitions", ())]
+        return len(assigned) == len(set(assigned)) and all(
+            key.isascii() and member.slot <= _MAX_SLOT and 1 <= member.data.get("count", 1) <= MAX_PARTITIONS
+            for key, member in self.members.items()
+        )
+
+
+def _decode_member(data: dict[str, Any]) -> Member:
+    identity, slot = typed("identity", str, data.pop("identity")), typed("slot", int, data.pop("slot"))
+    return Member(identity, slot, typed("proven", bool, data.pop("proven")), _checked(data))
+
+
+def _checked(data: dict[str, Any]) -> dict[str, Any]:
+    for name in data.keys() & _DATA_TYPES.keys():
+        typed(name, _DATA_TYPES[name], data[name])
+    return data

@@ -3,11 +3,14 @@
 import json
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
+from aioelect._util.decoding import parse_json, typed
 from aioelect.events import Outcome
 from aioelect.scheduler._record import damaged
 
 _LENGTH = 20
+_COLUMNS = datetime, datetime, float | None, str, str | None, int, str  # later versions may add columns and outcomes
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +49,8 @@ def parse(name: str, history: str) -> list[FinishedRun]:
     """Return the runs in the history of the record `name`. Raise StoreRejected if it is damaged."""
     try:
         return [
-            FinishedRun(datetime.fromisoformat(due), datetime.fromisoformat(started), *rest[:5])
-            for due, started, *rest in map(json.loads, history.splitlines())
+            FinishedRun(*map(partial(typed, "history"), _COLUMNS, parse_json(line, list)))
+            for line in history.splitlines()
         ]
     except (ValueError, TypeError) as error:
         raise damaged(name, error) from None

@@ -1,9 +1,14 @@
 """Records that list names, one on each line, so that a process without the jobs' code can find schedulers and jobs."""
 
+import logging
 from collections.abc import Callable
 
 from aioelect._arguments import StoreLike, make_settings
+from aioelect._core.event_log import log_throttled
+from aioelect._core.names import check_name
 from aioelect._core.records import Records
+from aioelect.errors import ConfigurationError
+from aioelect.scheduler._record import record_name
 
 
 class Index:
@@ -11,15 +16,30 @@ class Index:
 
     def __init__(self, records: Records, scheduler: str | None) -> None:
         self._records = records
+        self._scheduler = scheduler
         self._record = "schedulers" if scheduler is None else f"jobs:{scheduler}"
 
     async def read(self) -> set[str]:
         """Return the names."""
-        return _decode(await self._records.read(self._record))
+        return self._decode(await self._records.read(self._record))
 
     async def update(self, change: Callable[[set[str]], set[str]]) -> None:
         """Replace the names with `change(names)`."""
-        await self._records.update(self._record, lambda text: "\n".join(sorted(change(_decode(text)))) + "\n")
+        await self._records.update(self._record, lambda text: "\n".join(sorted(change(self._decode(text)))) + "\n")
+
+    def _decode(self, text: str | None) -> set[str]:
+        lines = set((text or "").split("\n")) - {""}
+        names = set(filter(self._is_valid, lines))
+        if names != lines:
+            message = "the record %r is corrupt, so some jobs may not be listed until their instances have repaired it"
+            log_throttled(self._records, "corrupt", logging.WARNING, message, self._record)
+        return names
+
+    def _is_valid(self, name: str) -> bool:
+        try:
+            return bool(record_name(self._scheduler, name) if self._scheduler else check_name(name))
+        except ConfigurationError:
+            return False
 
 
 async def list_schedulers(store: StoreLike, *, prefix: str | None = None) -> list[str]:
@@ -42,7 +62,3 @@ async def list_schedulers(store: StoreLike, *, prefix: str | None = None) -> lis
     records = Records(make_settings(store, "schedulers", "job", ttl=15, prefix=prefix), "Scheduler")
     names = sorted(await Index(records, None).read())
     return [name for name in names if await Index(records, name).read()]
-
-
-def _decode(text: str | None) -> set[str]:
-    return set((text or "").split("\n")) - {""}

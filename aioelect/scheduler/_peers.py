@@ -95,7 +95,8 @@ class Peers:
         if seen is not None and roster.data["id"] != previous.data["id"]:  # announcements may have been lost with it
             self._on_vacancies(None)
         elif seen is not None and (new := self._vacancies_seen - seen):
-            self._on_vacancies(roster.data["vacant"][-new:] if 0 < new <= _VACANCIES_KEPT else None)
+            vacant = roster.data.get("vacant", ())
+            self._on_vacancies(vacant[-new:] if 0 < new <= len(vacant) else None)
 
 
 def _ranks(roster: Roster) -> dict[str, bool]:

@@ -2,11 +2,11 @@
 
 import json
 from dataclasses import MISSING, dataclass, field, fields
-from datetime import UTC, datetime, timedelta
-from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin
+from datetime import datetime, timedelta
+from typing import Any, TypeVar
 
 from aioelect._util import validation
+from aioelect._util.decoding import parse_json, typed
 from aioelect.errors import StoreRejected
 from aioelect.scheduler._registry import check_job_name
 from aioelect.scheduler._schedules import EPOCH
@@ -88,8 +88,8 @@ def encode(record: Record) -> str:
 def decode(name: str, text: str | None) -> Record:
     """Return the record, which is empty if `text` is None. Raise StoreRejected if it is damaged."""
     try:
-        return Record() if text is None else _load(Record, json.loads(text))
-    except (ValueError, TypeError, OverflowError) as error:
+        return Record() if text is None else _load(Record, parse_json(text, dict))
+    except ValueError as error:
         raise damaged(name, error) from None
 
 
@@ -106,10 +106,8 @@ def _dump(part: datetime | _Part) -> object:
     return known.pop("unknown") | known
 
 
-def _load(cls: type[T], data: object) -> T:
+def _load(cls: type[T], data: dict[str, object]) -> T:
     """Build a dataclass from JSON, checking each field against its annotation."""
-    if not isinstance(data, dict):
-        raise TypeError(f"{cls.__name__} is not a JSON object")
     values: dict[str, Any] = {
         each.name: _load_value(each.name, each.type, data.pop(each.name, None))
         for each in fields(cls)
@@ -119,14 +117,4 @@ def _load(cls: type[T], data: object) -> T:
 
 
 def _load_value(name: str, kind: Any, value: object) -> object:
-    if isinstance(kind, UnionType):  # always `X | None`
-        return None if value is None else _load_value(name, get_args(kind)[0], value)
-    if type(value) is kind or (kind is float and type(value) is int):
-        return value
-    if kind is datetime and isinstance(value, str):
-        return datetime.fromisoformat(value).astimezone(UTC)
-    if get_origin(kind) is tuple and isinstance(value, list):
-        return tuple(_load_value(name, get_args(kind)[0], item) for item in value)
-    if kind is Attempt:
-        return _load(Attempt, value)
-    raise TypeError(f"invalid {name}")
+    return _load(Attempt, value) if name == "attempt" and isinstance(value, dict) else typed(name, kind, value)

@@ -49,7 +49,8 @@ def decode(resource: coordination_v1.Lease) -> Entry:
     )
     # client-go keeps our annotations when it takes over, so use them only if they name the current holder.
     if ours.get("holder") == holder:
-        token = int(ours.get("token", revision))
+        digits = ours.get("token", str(revision))
+        token = int(digits) if re.fullmatch("[0-9]{1,40}", digits) else None
         lease = lease._replace(identity=holder.rpartition("_")[0], token=token, metadata=ours.get("metadata"))
     # Prefer the time of the write that the API server has recorded, since the holder's clock is less reliable.
     written_at = max((field.time for field in meta.managedFields or () if field.time), default=spec.renewTime)

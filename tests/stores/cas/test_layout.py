@@ -1,6 +1,7 @@
 """The lease on ZooKeeper and Consul. The Kubernetes tests cover the same behaviour for Lease objects."""
 
 import asyncio
+import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -66,6 +67,19 @@ async def test_foreign_data_is_not_overwritten(store: RecordStore, ensemble: Ens
     ensemble.put(f"{name}/locks/a", data)
     with pytest.raises(StoreRejected, match=f"{name}/locks/a.*another program"):
         await FencedLock(store, "a").acquire()
+
+
+@pytest.mark.parametrize("damage", [{"holder": []}, {"duration": 1e999}, {"token": "7"}, {"name": 1}, {"metadata": {}}])
+async def test_lease_with_an_invalid_value_is_reported(
+    store: RecordStore, ensemble: Ensemble, name: str, damage: dict[str, object]
+) -> None:
+    times = dict.fromkeys(["renewed_at", "acquired_at"], "2025-01-01T00:00:00Z")
+    lease = {"name": "a", "holder": "x", "duration": 99, "identity": "pod", "token": 7, "metadata": None, **times}
+    ensemble.put(f"{name}/locks/a", json.dumps(lease).encode())
+    ensemble.put(f"{name}/locks/b", json.dumps(lease | damage).encode())
+    assert await store.holder("a", timeout=10)
+    with pytest.raises(StoreRejected, match="another program"):
+        await store.holder("b", timeout=10)
 
 
 async def test_empty_key_is_a_free_lock(store: RecordStore, ensemble: Ensemble, name: str) -> None:

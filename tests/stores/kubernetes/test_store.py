@@ -277,3 +277,20 @@ async def test_two_schedulers_run_each_due_time_once(new_store: NewStore) -> Non
     async with a.running(), b.running():
         await eventually(lambda: len(runs) >= 3, timeout=30)
     assert len(set(runs)) == len(runs)
+
+
+async def test_invalid_token_annotation_counts_as_unknown(
+    store: KubernetesStore, kubernetes: Kubernetes, claim: Claim
+) -> None:
+    await store.acquire(claim._replace(name="a"), queue=False, timeout=20)
+    kubernetes.kubectl("annotate", "--overwrite", "lease/a", "aioelect/token=soon")
+    holder = await store.holder("a", timeout=20)
+    assert holder and holder.token is None
+
+
+async def test_record_that_has_a_holder_is_reported(store: KubernetesStore, kubernetes: Kubernetes) -> None:
+    await store.write_record("a", "text", expected=None, timeout=20)
+    lease = kubernetes.kubectl("get", "leases", "--output=name").strip()
+    kubernetes.kubectl("patch", lease, "--type=merge", '--patch={"spec": {"holderIdentity": "other"}}')
+    with pytest.raises(StoreRejected, match="another program"):
+        await store.read_record("a", timeout=20)
