@@ -2,6 +2,7 @@
 
 import json
 from datetime import UTC, datetime
+from functools import partial
 from types import UnionType
 from typing import Any, get_args, get_origin
 
@@ -33,7 +34,7 @@ def typed(name: str, kind: Any, value: object) -> Any:
     elif kind is datetime and isinstance(value, str) and (time := datetime.fromisoformat(value)).year in _YEARS:
         return time.astimezone(UTC)
     elif get_origin(kind) is tuple and isinstance(value, list):
-        return tuple(typed(name, get_args(kind)[0], item) for item in value)
+        return tuple(map(partial(typed, name, get_args(kind)[0]), value))
     elif get_origin(kind) is dict and isinstance(value, dict):
         return {key: typed(name, get_args(kind)[1], item) for key, item in value.items()}
     raise ValueError(f"invalid {name}")

@@ -5,7 +5,7 @@ import re
 _IN_LOGIN = re.compile(r"(://\S*?:).+@", re.DOTALL)
 _IN_QUERY = re.compile(r"((?:password|token)=)[^&]*")
 # The options whose values are credentials, names or paths, in which "@" is common.
-_FREE_TEXT_OPTION = re.compile(r"[?&](\w*(user|name|password)|ssl[\w-]+|host|options|passfile|role|unix_socket)=[^&]*")
+_FREE_TEXT_OPTION = re.compile(r"[?&](\w*(user|name|password)|\w*ssl\w+|host|options|passfile|role)=[^&]*")
 
 ENCODING_ADVICE = "in a password, write / as %2F, # as %23, ? as %3F and @ as %40, and after the host, write @ as %40"
 

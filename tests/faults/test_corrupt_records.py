@@ -130,7 +130,7 @@ async def test_job_runs_or_reports_a_problem_whatever_its_record_contains(
         await asyncio.sleep(120)
         status = (await scheduler.status())["work"]
     assert 200 in shop.dues or status.problem
-    assert all(isinstance(run.identity, str) and (run.duration or 0) >= 0 for run in status.history)
+    assert all((run.duration or 0) >= 0 and isinstance(run.identity, str) for run in status.history)
     assert "Traceback" not in caplog.text
 
 

@@ -33,7 +33,7 @@ def chain(error: BaseException | None) -> Iterator[BaseException]:
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("login", [":#X@", ":X@X#X@", "/:X@", "me:1/X#@", "me:?X=X@", "me:X@X/X?X@"])
+@pytest.mark.parametrize("login", [":#X@", ":X@X#X@", "/:X@", "me:1/X#@", "me:?X=X@", "me:1/X?X=X@", "me:X@X/X?X@"])
 def test_password_that_would_change_the_host_is_rejected(form: str, login: str) -> None:
     with pytest.raises(ConfigurationError, match=r"%23|percent-encoded") as caught:
         from_url(form.format(login.replace("X", PASSWORD)))

@@ -3,7 +3,6 @@
 import re
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
-from aioelect._util.passwords import has_misplaced_password
 from aioelect.errors import ConfigurationError
 
 # These options concern only the application's own queries. An unknown option is an error, since it may be for security.
@@ -29,12 +28,15 @@ _NO_TLS = {"ssl=false", "ssl_disabled=true", "ssl_mode=disabled"}
 
 def connect_arguments(url: str) -> dict[str, object]:
     """Validate a URL, and return the arguments for connecting to it."""
-    if has_misplaced_password(url) or not _can_be_split(url):
+    if not _can_be_split(url):
         raise _malformed()
     parts = urlsplit(url)
     if not (re.fullmatch(r"(mysql|mariadb)(\+\w+)?", parts.scheme) and re.fullmatch(r"/[^/@]+", parts.path)):
         raise _malformed()
     pairs = parse_qsl(parts.query, keep_blank_values=True)
+    # Except in the path of a file, an "@" after the host means that a delimiter has cut the password short.
+    if "@" in parts.fragment + "".join(key + value for key, value in pairs if not key.startswith(("ssl", "unix"))):
+        raise _malformed()
     options = {key.replace("-", "_"): value for key, value in pairs}
     if len(options) < len(pairs):
         raise _invalid("has an option twice")
