@@ -28,20 +28,21 @@ _NO_TLS = {"ssl=false", "ssl_disabled=true", "ssl_mode=disabled"}
 
 def connect_arguments(url: str) -> dict[str, object]:
     """Validate a URL, and return the arguments for connecting to it."""
-    try:
-        parts = urlsplit(url)
-        port = parts.port
-    except ValueError:
-        raise _malformed() from None  # the message may quote a part of the password
+    if not _can_be_split(url):
+        raise _malformed()
+    parts = urlsplit(url)
     if not (re.fullmatch(r"(mysql|mariadb)(\+\w+)?", parts.scheme) and re.fullmatch(r"/[^/@]+", parts.path)):
         raise _malformed()
     pairs = parse_qsl(parts.query, keep_blank_values=True)
+    # Except in the path of a file, an "@" after the host means that a delimiter has cut the password short.
+    if "@" in parts.fragment + "".join(key + value for key, value in pairs if not key.startswith(("ssl", "unix"))):
+        raise _malformed()
     options = {key.replace("-", "_"): value for key, value in pairs}
     if len(options) < len(pairs):
         raise _invalid("has an option twice")
     return {
         "host": parts.hostname,
-        "port": port,
+        "port": parts.port,
         "user": unquote(parts.username or ""),
         "password": unquote_to_bytes(parts.password or ""),
         "database": unquote(parts.path[1:]),
@@ -49,6 +50,14 @@ def connect_arguments(url: str) -> dict[str, object]:
         "ssl": _tls({key: value for key, value in options.items() if key not in _IGNORED | _TIMEOUTS}),
         "allow_public_key_retrieval": True,  # MySQL's default login needs this without TLS, and PyMySQL does it too
     }
+
+
+def _can_be_split(url: str) -> bool:
+    try:
+        _ = urlsplit(url).port
+    except ValueError:  # it may quote a part of the password, so it must not become the `__context__` of our error
+        return False
+    return True
 
 
 def _tls(options: dict[str, str]) -> dict[str, object] | None:
