@@ -52,12 +52,13 @@ def on_all_cores(functions: Sequence[Callable[[], T]]) -> list[T]:
 
 
 @contextmanager
-def in_background(main: Main[object]) -> Iterator[None]:
-    """Run an async function in a fresh process, and kill the process at the end of the block."""
+def in_background(main: Main[object]) -> Iterator[int]:
+    """Run an async function in a fresh process, yield its PID, and kill the process at the end of the block."""
     process = _FORK.Process(target=_run, args=[main])
     process.start()
     try:
-        yield
+        assert process.pid is not None
+        yield process.pid
     finally:
         process.kill()
         process.join()

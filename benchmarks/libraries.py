@@ -1,4 +1,4 @@
-"""aioelect and the other libraries, with default settings. Only the pool size is tuned, in favour of the others."""
+"""aioelect and the other libraries, with default settings unless called "tuned". The pool size favours the others."""
 
 import asyncio
 import secrets
@@ -55,6 +55,12 @@ async def _aioelect(port: int, tasks: int) -> AsyncIterator[MakeLock]:
 async def _redis_py(port: int, tasks: int) -> AsyncIterator[MakeLock]:
     async with _client(port, tasks) as client:
         yield lambda name, ttl: client.lock(name, timeout=ttl)
+
+
+@asynccontextmanager
+async def _redis_py_tuned(port: int, tasks: int) -> AsyncIterator[MakeLock]:
+    async with _client(port, tasks) as client:
+        yield lambda name, ttl: client.lock(name, timeout=ttl, sleep=0.005)
 
 
 @asynccontextmanager
@@ -174,6 +180,7 @@ BLOCKING_LIBRARIES = {"aioelect": _aioelect_blocking, "redis-py": _redis_py_bloc
 FILE_LIBRARIES: dict[str, Callable[[Path], Connected]] = {"aioelect": _aioelect_sqlite, "filelock": _filelock}
 POSTGRES_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _postgres_lease_table}
 MYSQL_LIBRARIES = {"aioelect": _aioelect_at, "lease table": _mysql_lease_table}
+SERVICE_LIBRARIES = {"aioelect": _aioelect, "redis-py": _redis_py, "redis-py, tuned": _redis_py_tuned}
 LIBRARIES = {
     "aioelect": _aioelect,
     "redis-py": _redis_py,

@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from benchmarks import cost, fleet, kubernetes, latency, overload, scheduler, throughput
+from benchmarks import cost, fleet, kubernetes, latency, overload, scheduler, service, throughput
 from benchmarks.harness import Chart, Rows
 from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
@@ -20,6 +20,7 @@ from support.servers import find_binary
 RESULTS = Path(__file__).parent / "results.md"
 CHARTS = Path(__file__).parents[1] / "docs" / "charts"
 CASES: dict[str, Callable[[bool], Rows]] = {
+    "service": service.service,
     "counts": cost.counts,
     "alone": throughput.alone,
     "crowd": throughput.crowd,
@@ -43,7 +44,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "kubernetes": kubernetes.hand_over,
 }
 # The cases that need `make servers`.
-PROGRAMS = {"postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apiserver"}
+PROGRAMS = {"service": "hey", "postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apiserver"}
 
 
 def main() -> None:

@@ -40,4 +40,6 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.target == 'test-all'
         run: sudo apt-get update
+      - if: startsWith(matrix.target, 'bench')
+        run: sudo apt-get update && python tests/support/programs.py hey
       - run: make ${{ matrix.target }}

@@ -31,7 +31,16 @@ CONDA_FORGE = {
     "python-3.13": ["python=3.13"],
     "python-3.14": ["python=3.14"],
 }
-DEBIAN = ["libfaketime", "libzookeeper-java", "mariadb-server-core", "nutcracker", "pgbouncer", "prometheus", "spin"]
+DEBIAN = [
+    "hey",
+    "libfaketime",
+    "libzookeeper-java",
+    "mariadb-server-core",
+    "nutcracker",
+    "pgbouncer",
+    "prometheus",
+    "spin",
+]
 PACKAGES = [*CONDA_FORGE, *DEBIAN]
 REDIS_VERSIONS = [package for package in PACKAGES if package.startswith(("redis-", "valkey-"))]
 MYSQL_VERSIONS = [package for package in PACKAGES if package.startswith(("mysql-", "mariadb-"))]
