@@ -69,6 +69,11 @@ aioelect.stores.EtcdStore
     assert done.stderr.endswith("install aioelect with the extra [etcd]\n"), done.stderr
 
 
+def test_package_runs_as_the_command_line() -> None:
+    output = subprocess.check_output([sys.executable, "-m", "aioelect", "--version"], text=True)
+    assert output == f"aioelect, version {aioelect.__version__}\n"
+
+
 def test_no_module_is_imported_between_an_election_and_the_start_of_the_work() -> None:
     script = """
 import asyncio, sys
