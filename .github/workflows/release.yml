@@ -1,0 +1,67 @@
+# CONTRIBUTING.md lists what the owner has to set up before the first release.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make dist
+      - name: Check that the tag matches the version
+        run: ls "dist/aioelect-${GITHUB_REF_NAME#v}-py3-none-any.whl"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: dist
+          path: dist/
+
+  # This is a separate job, so that the many test dependencies are not installed where the package is built.
+  test:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist/
+      - name: Replace the source with the wheel
+        run: |
+          rm -r aioelect pytest_aioelect.py
+          python -m venv .venv
+          .venv/bin/pip install 'pip>=25.1'
+          .venv/bin/pip install --group test "$(echo dist/*.whl)[demo]"
+      - run: .venv/bin/aioelect demo
+      - run: .venv/bin/pytest --numprocesses 4 -m "not full" tests/core tests/fencing tests/testing tests/stores/test_contract.py
+
+  publish:
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: pypi
+    permissions:
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist/
+      - uses: pypa/gh-action-pypi-publish@release/v1
