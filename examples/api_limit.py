@@ -10,7 +10,9 @@ Environment variables: REDIS_URL; TTL (default 3 s); KILLS (10), the number of i
 
 import asyncio
 import os
+import signal
 import sys
+from contextlib import closing, suppress
 
 from redis.asyncio import Redis
 
@@ -51,8 +53,8 @@ async def call_forever(port: int) -> None:
     while True:
         async with limit:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            await reader.readline()
-            writer.close()
+            with closing(writer):  # even a cancelled call must end before its permit is released
+                await reader.readline()
             await writer.wait_closed()
 
 
@@ -61,8 +63,10 @@ async def main() -> None:
     api = Api()
     server = await asyncio.start_server(api.respond, "127.0.0.1", 0)
     port = str(server.sockets[0].getsockname()[1])
-    instances = [await asyncio.create_subprocess_exec(sys.executable, __file__, port) for _ in range(6)]
+    instances: list[asyncio.subprocess.Process] = []
     try:
+        while len(instances) < 6:
+            instances.append(await asyncio.create_subprocess_exec(sys.executable, __file__, port))
         for _ in range(int(os.environ.get("KILLS", "10"))):
             await api.next_fifty_calls.wait()
             api.next_fifty_calls.clear()
@@ -73,10 +77,21 @@ async def main() -> None:
             print(f"killed an instance; {api.calls} calls so far, at most {api.peak} at a time", flush=True)
     finally:
         for instance in instances:
-            instance.kill()
+            with suppress(ProcessLookupError):  # Ctrl-C reaches the instances too
+                instance.terminate()
+        for instance in instances:
             await instance.wait()
         server.close()
 
 
+async def run_until_stopped() -> None:
+    """Cancel the program on SIGTERM or Ctrl-C, so that it leaves no permit or child process behind."""
+    task = asyncio.create_task(call_forever(int(sys.argv[1])) if sys.argv[1:] else main())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    with suppress(asyncio.CancelledError):
+        await task
+
+
 if __name__ == "__main__":
-    asyncio.run(call_forever(int(sys.argv[1])) if sys.argv[1:] else main())
+    asyncio.run(run_until_stopped())
