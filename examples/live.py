@@ -1,4 +1,4 @@
-"""A web page that shows which of three processes is the leader, with buttons to kill the processes.
+"""A web page that shows which of three processes is the leader, with buttons to kill or pause them.
 
     pip install aiohttp
     python examples/live.py [port]        # and open http://localhost:8080
@@ -6,6 +6,9 @@
 The page receives the leader, its token and the remaining time of its term through server-sent events. The "kill -9"
 button kills a process. If that process was the leader, its lock expires within one ttl, and another process takes over.
 The "step down" button makes the leader hand over immediately. A killed process is restarted after RESTART seconds.
+
+The "pause" button freezes the leader for two ttls, after it has checked its lock and before it writes. Another process
+takes over in the meantime, so Redis rejects the late write because of its older fencing token.
 
 Environment variables: REDIS_URL; TTL (default 3) and RESTART (8), in seconds. The ttl is short so that you don't have
 to wait. In production, use 5 s or more, or the leader may change often on a busy machine.
@@ -19,18 +22,20 @@ import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from aiohttp import web
 from redis.asyncio import Redis
 
-from aioelect import AioelectError, Elector, Term
+from aioelect import AioelectError, Elector, StaleToken, Term
+from aioelect.fencing import RedisGuard
 
 NAME = "example-live"
 TTL = float(os.environ.get("TTL", "3"))
 RESTART = float(os.environ.get("RESTART", "8"))
+PAUSE = 2 * TTL
 
 
 def connect() -> Redis:
@@ -38,16 +43,47 @@ def connect() -> Redis:
     return Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
 
 
+def send(message: Mapping[str, object]) -> None:
+    """Send a message from an instance to the web server."""
+    with suppress(BrokenPipeError):  # the web server may have been killed
+        os.write(1, json.dumps(message).encode() + b"\n")
+
+
+async def write(redis: Redis, term: Term) -> None:
+    """Make a fenced write. Replace this with your own work."""
+    await RedisGuard(redis).set(term, "example:live", term.identity)
+
+
+async def write_late(redis: Redis, term: Term) -> None:
+    """Freeze this process, as a long garbage collection would, and then write."""
+    send({"paused": True, "token": str(term.token), "left": term.remaining()})
+    time.sleep(PAUSE)  # noqa: ASYNC251 - blocking the event loop also stops the renewals
+    try:
+        await write(redis, term)
+    except StaleToken as error:
+        send({"late": "rejected", "why": f"token {error.token} is older than {error.newest}"})
+    else:
+        send({"late": "accepted", "why": "no newer leader has written"})
+
+
 async def campaign(identity: str) -> None:
     """Campaign until SIGTERM, or until the parent process has exited."""
-    redis, stop, done = connect(), asyncio.Event(), 0
+    redis, stop, pause, done = connect(), asyncio.Event(), asyncio.Event(), 0
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
+    loop.add_signal_handler(signal.SIGUSR1, pause.set)
     loop.add_reader(0, stop.set)  # nothing is sent over this pipe, so it is readable only when it is closed
 
     async def work(term: Term) -> None:
         nonlocal done
-        async for _ in term.every(0.5):  # replace this with your own work
+        pause.clear()
+        async for _ in term.every(0.5):
+            term.check()
+            if pause.is_set():
+                # The work is cancelled as soon as the process wakes up. The shield stands for a write that can't be
+                # cancelled, because it runs in a thread or is already on the network.
+                await asyncio.shield(write_late(redis, term))
+            await write(redis, term)
             done += 1
 
     try:
@@ -60,8 +96,7 @@ async def campaign(identity: str) -> None:
                     "left": term.remaining() if term else 0.0,
                     "done": done,
                 }
-                with suppress(BrokenPipeError):  # the web server may have been killed
-                    os.write(1, json.dumps(report).encode() + b"\n")
+                send(report)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stop.wait(), 0.1)
     finally:
@@ -107,8 +142,14 @@ class Instance:
             self._note(f"{self.identity} is restarting")
 
     def _on_report(self, report: dict[str, object]) -> None:
+        self._report |= {"paused": False} | report
+        if "late" in report:
+            self._note(f"{self.identity}'s late write was {report['late']}: {report['why']}")
+            return
         self._deadline = time.monotonic() + float(str(report["left"]))
-        self._report = report
+        if "paused" in report:
+            self._report["late"] = "pending"
+            self._note(f"{self.identity} is paused for {PAUSE:g} s, just before a write")
 
     def state(self) -> dict[str, object]:
         """Return what the page shows for this instance."""
@@ -117,10 +158,11 @@ class Instance:
         state = "dead" if self.process is None else "leads" if leads else "campaigns" if self._report else "starts"
         return {
             "identity": self.identity,
-            "state": state,
+            "state": "paused" if self._report.get("paused") else state,
             "pid": self.process.pid if self.process else None,
             "token": self._report.get("token"),
             "done": self._report.get("done", 0),
+            "late": self._report.get("late"),
             "left": max(0.0, self._deadline - now),
             "back": max(0.0, self._restart_at - now) if state == "dead" else None,
         }
@@ -184,7 +226,7 @@ async def events(request: web.Request) -> web.StreamResponse:
 
 
 async def act(request: web.Request) -> web.Response:
-    """Handle a button: kill an instance, restart it, or ask the leader to step down."""
+    """Handle a button: kill an instance, restart it, pause the leader, or ask it to step down."""
     service, what = request.app[SERVICE], request.match_info["what"]
     instance = service.instances.get(request.match_info["identity"])
     if instance is None:
@@ -193,6 +235,8 @@ async def act(request: web.Request) -> web.Response:
         instance.process.kill()
     elif what == "restart" and instance.process is None:
         instance.restart.set()
+    elif what == "pause" and instance.process is not None and instance.state()["state"] == "leads":
+        instance.process.send_signal(signal.SIGUSR1)
     elif what == "step-down" and service.leader == instance.identity:
         service.note(f"{instance.identity} is asked to step down")
         try:
