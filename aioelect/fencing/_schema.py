@@ -59,7 +59,8 @@ def fence_trigger_sql(table: str, column: str = "fence_token") -> str:
     """
     token = identifier("column", column)
     return f"""\
-CREATE OR REPLACE FUNCTION aioelect_refuse_stale() RETURNS trigger LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION aioelect_refuse_stale() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     offered TEXT := coalesce(to_jsonb(NEW) ->> TG_ARGV[0], '0');
     newest TEXT := to_jsonb(OLD) ->> TG_ARGV[0];

@@ -30,14 +30,16 @@ _REACQUIRE_DELAY = 0.25
 
 # If $2 is true, this query also notifies the holder that another instance is waiting.
 _HOLDER = """
-    SELECT application_name, backend_start, CASE WHEN $2 THEN pg_notify('aioelect.wanted', $1::bigint::text) END
+    SELECT application_name, backend_start,
+        CASE WHEN $2 THEN pg_catalog.pg_notify('aioelect.wanted', $1::bigint::text) END
     FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32) | objid::bigint = $1
-        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND database = (SELECT oid FROM pg_database WHERE datname = pg_catalog.current_database())
 """
 # If the holder's machine becomes unreachable, these settings make the server end the session after 1.5 ttl. Ending it
 # any sooner could release the lock while the holder is still working.
 _SET_UP = """
+    SET LOCAL search_path = pg_catalog, pg_temp;
     SELECT set_config(name, value, false) FROM (VALUES
         ('application_name', convert_from(decode('{identity_in_hex}', 'hex'), 'UTF8')),
         ('idle_session_timeout', '0'),
@@ -264,7 +266,7 @@ class _Session:
         self._expiry = asyncio.get_running_loop().call_later(seconds, self._connection.terminate)
 
     def _notify_if(self, function: str) -> str:
-        return f"SELECT pg_notify('{_CHANNEL}', '{self._key}') WHERE {function}({self._key})"
+        return f"SELECT pg_catalog.pg_notify('{_CHANNEL}', '{self._key}') WHERE pg_catalog.{function}({self._key})"
 
     async def _execute(self, statement: str) -> str:
         async with self._busy:

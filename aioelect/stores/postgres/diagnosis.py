@@ -6,12 +6,13 @@ from aioelect._core.store import Finding
 from aioelect.stores.postgres.database import Database
 
 _SETTINGS = """
-    SELECT current_setting('fsync')::boolean AS fsync,
-        (SELECT count(*) FROM pg_stat_replication) AS standbys,
-        current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') <> 'local'
-            AS synchronous,
-        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int AS allowed,
-        (SELECT sum(numbackends) FROM pg_stat_database) AS used
+    SELECT pg_catalog.current_setting('fsync')::boolean AS fsync,
+        (SELECT pg_catalog.count(*) FROM pg_stat_replication) AS standbys,
+        pg_catalog.current_setting('synchronous_standby_names') <> ''
+            AND pg_catalog.current_setting('synchronous_commit') <> 'local' AS synchronous,
+        pg_catalog.current_setting('max_connections')::int
+            - pg_catalog.current_setting('superuser_reserved_connections')::int AS allowed,
+        (SELECT pg_catalog.sum(numbackends) FROM pg_stat_database) AS used
 """
 _CONNECTIONS_PER_INSTANCE = 5  # the three of a `PostgresStore`, and a spare each for requests and renewals
 

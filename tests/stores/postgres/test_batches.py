@@ -242,8 +242,8 @@ async def test_batches_that_wait_for_each_other_do_not_deadlock(url: str, postgr
         """
         CREATE SEQUENCE arrivals;
         CREATE FUNCTION meet() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            PERFORM nextval('arrivals');
-            WHILE (SELECT last_value FROM arrivals) < 2 LOOP PERFORM pg_sleep(0.001); END LOOP;
+            PERFORM nextval('public.arrivals');
+            WHILE (SELECT last_value FROM public.arrivals) < 2 LOOP PERFORM pg_sleep(0.001); END LOOP;
             RETURN NULL;
         END $$;
         CREATE TRIGGER meet AFTER INSERT ON aioelect.locks FOR EACH ROW EXECUTE FUNCTION meet();
