@@ -13,7 +13,7 @@ from support.servers import free_port
 
 _CONFIG = """
 [databases]
-* = host=127.0.0.1 port={upstream} user=postgres
+* = host=127.0.0.1 port={upstream} user={user}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
@@ -34,6 +34,7 @@ def pgbouncer(url: str, sessions: int) -> Iterator[str]:
     """Run PgBouncer with a pool of `sessions` connections to the database at `url`, and yield its URL."""
     with tempfile.TemporaryDirectory() as folder:
         port, config = free_port(), Path(folder, "pgbouncer.ini")
-        config.write_text(_CONFIG.format(upstream=urlsplit(url).port, port=port, sessions=sessions))
+        server = urlsplit(url)
+        config.write_text(_CONFIG.format(upstream=server.port, user=server.username, port=port, sessions=sessions))
         with running([find_program("pgbouncer"), config], port=port, refuses_root=True, stderr=subprocess.DEVNULL):
             yield via(url, port)
