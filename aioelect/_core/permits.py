@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from aioelect._core.names import permit_name
-from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store
+from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store, lineage
 from aioelect._util import clock
 
 
@@ -74,7 +74,7 @@ class _EachPermit:
 
     def _permit(self, claim: Claim) -> int:
         # Waiters start at different permits, so that they rarely compete for the same one.
-        return (int(claim.waiter, 16) + self._tried) % len(self._retry_at)
+        return (int(lineage(claim.waiter), 16) + self._tried) % len(self._retry_at)
 
     async def _leave_other_queues(self, claim: Claim, timeout: float) -> None:
         others = [_for_permit(claim, permit) for permit in self._queued - {self._permit(claim)}]

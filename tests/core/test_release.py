@@ -90,3 +90,19 @@ async def test_late_retry_leaves_the_next_task_of_the_process_first_in_the_queue
     waiting.append(asyncio.create_task(FencedLock(store, "a", ttl=600, identity="later").acquire()))
     await asyncio.sleep(60)
     assert await releasing and await store.waiters("a", timeout=1) == ["ours", "later"]
+
+
+@virtual_time
+async def test_delayed_release_leaves_the_next_task_of_the_process_in_the_queue() -> None:
+    faults, elapsed = Faults(MemoryStore()), stopwatch()
+    lock = FencedLock(faults, "a")
+    term = await lock.acquire()
+    faults.delay(0.15)
+    releasing = asyncio.create_task(term.release())
+    await asyncio.sleep(0.01)
+    faults.heal()
+    waiting = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(0.01)
+    later = asyncio.create_task(FencedLock(Faults(faults), "a").acquire())
+    done, _ = await asyncio.wait({waiting, later}, return_when=asyncio.FIRST_COMPLETED)
+    assert done == {waiting} and 0.15 <= elapsed() < 1 and await releasing

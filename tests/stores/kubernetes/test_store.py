@@ -202,6 +202,17 @@ async def test_acquisition_does_not_overtake_a_release(proxy: Proxy, new_store: 
     assert isinstance(answer, Granted)
 
 
+async def test_next_task_does_not_overtake_a_release_that_gives_up_the_turn(proxy: Proxy, new_store: NewStore) -> None:
+    lock = FencedLock(new_store(via=proxy), "a", ttl=100)
+    term = await lock.acquire()
+    release = proxy.request().delay(0.2)
+    releasing = asyncio.create_task(term.release())
+    await release.reached()
+    following = await lock.try_acquire()
+    assert following and await releasing
+    await following.release()
+
+
 async def test_process_waits_before_it_acquires_a_released_lock_again(store: KubernetesStore) -> None:
     lock = FencedLock(store, "a", ttl=100)
     async with lock:
