@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.metadata import version
 
 import pytest
 from redis.asyncio import RedisCluster
@@ -126,3 +127,35 @@ async def test_slot_map_is_fetched_from_a_slow_node(shared_cluster: Cluster, nam
     async with Proxy(shared_cluster.masters[0]) as proxy:
         proxy.reply(times=None).delay(1)
         await cycle(RedisStore(RedisCluster("127.0.0.1", proxy.port)), name)
+
+
+async def test_locks_are_renewed_after_a_host_name_has_passed_to_the_new_master(
+    shared_cluster: Cluster, name: str
+) -> None:
+    new = shared_cluster.owner(name)
+    old = next(master for master in shared_cluster.masters if master is not new)
+    async with Proxy(new) as host:  # the proxy stands for the host name
+        client = shared_cluster.client(address_remap=lambda at: (at[0], host.port) if at[1] == new.port else at)
+        store = RedisStore(client)
+        claim = await take(store, name)
+        await store.aclose()
+        host.upstream = old
+        await store.names(timeout=TIMEOUT)  # connects to the old master
+        host.upstream = new
+        old.call("CONFIG", "RESETSTAT")
+        assert all(await asyncio.gather(*(store.renew(claim, timeout=TIMEOUT) for _ in range(10))))
+        assert "errorstat_MOVED" in old.info("errorstats")
+
+
+@pytest.mark.skipif(int(version("redis").split(".")[0]) < 7, reason="the client forgets its configured address")
+async def test_used_client_finds_the_cluster_after_all_addresses_have_changed(
+    shared_cluster: Cluster, name: str
+) -> None:
+    port = shared_cluster.masters[0].port
+    async with Proxy(shared_cluster.masters[0]) as old_address:
+        old_ports = {node.port: old_address.port for node in shared_cluster.nodes}
+        client = RedisCluster("127.0.0.1", port, address_remap=lambda at: (at[0], old_ports.get(at[1], at[1])))
+        await client.initialize()
+        await client.aclose()
+    old_ports.clear()
+    await cycle(RedisStore(client), name)
