@@ -40,8 +40,8 @@ class Batcher(Generic[Connection, Request, Reply]):
         self._max_size = max_size
         self._open: tuple[_Batch[Reply, Request], asyncio.Task[None]] | None = None
 
-    async def submit(self, request: Request, timeout: float) -> Reply:
-        """Send a request with the next batch, and return its reply. The caller must enforce `timeout`.
+    def submit(self, request: Request, timeout: float) -> Awaitable[Reply]:
+        """Add a request to the next batch at once. The caller must await the reply, and enforce `timeout`.
 
         If the caller is cancelled, the request is dropped unless it has been sent. Other requests are not affected.
         """
@@ -51,6 +51,11 @@ class Batcher(Generic[Connection, Request, Reply]):
         # Each caller has its own future. If they all waited for the task, cancelling them would take quadratic time.
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         batch[reply] = request
+        return self._wait(reply, batch, task)
+
+    async def _wait(
+        self, reply: asyncio.Future[Reply], batch: _Batch[Reply, Request], task: asyncio.Task[None]
+    ) -> Reply:
         try:
             return await reply
         except asyncio.CancelledError:
@@ -69,7 +74,7 @@ class Batcher(Generic[Connection, Request, Reply]):
     async def _send_batch(self, batch: _Batch[Reply, Request], connection: Connection) -> None:
         self._close(batch)
         replies = [reply for reply in batch if not reply.cancelled()]
-        results = await self._send([batch[reply] for reply in replies], connection)
+        results = await self._send([batch[reply] for reply in replies], connection) if replies else []
         for reply, result in zip(replies, results, strict=True):
             if not reply.done():
                 reply.set_result(result)

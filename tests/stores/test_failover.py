@@ -145,7 +145,7 @@ async def test_connections_to_a_paused_server_do_not_grow_with_the_locks(
     await eventually(lambda: len(given_up) == len(claims), timeout=20)
     first.heal()
     assert all(await renewals)
-    assert first.accepted <= 2 * {"etcd": 96, "zookeeper": 1}.get(kind, 8)  # including one spare set
+    assert first.accepted <= 2 * {"etcd": 24, "zookeeper": 1}.get(kind, 8)  # including one spare set
 
 
 @on_all

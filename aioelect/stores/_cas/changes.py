@@ -1,8 +1,8 @@
 """Turns a driver's stream of changes into notifications for watchers."""
 
+from aioelect.stores._batching_failover import BatchingFailover
 from aioelect.stores._cas.driver import Driver, Entry
 from aioelect.stores._cas.expiry import Expiry
-from aioelect.stores._failover import Failover
 from aioelect.stores._per_loop import PerLoop
 from aioelect.stores._watchers import Watchers
 
@@ -16,7 +16,7 @@ class Changes:
     ttl after the holder's last renewal.
     """
 
-    def __init__(self, failover: PerLoop[Failover[Driver]], expiry: Expiry) -> None:
+    def __init__(self, failover: PerLoop[BatchingFailover[Driver]], expiry: Expiry) -> None:
         self.watchers = Watchers(self._listen, poll=_POLL)
         self._failover = failover
         self._expiry = expiry

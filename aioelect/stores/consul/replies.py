@@ -12,7 +12,7 @@ class Reply(NamedTuple):
     """A reply from Consul.
 
     Attributes:
-        body: the decoded JSON, or None for a missing key or a conflict.
+        body: the decoded JSON, or None for a missing key.
         raft_index: the index to pass to the next blocking query.
     """
 
@@ -20,10 +20,17 @@ class Reply(NamedTuple):
     raft_index: int
 
 
+def access_denied() -> StoreRejected:
+    """Return the error for an ACL token that lacks a permission."""
+    advice = "pass a token= whose policy allows writing the store's key_prefix"
+    return StoreRejected(f"Consul denies access: {advice}", reason="permission")
+
+
 def parse(status: int, index: str | None, data: bytes) -> Reply:
     """Parse a reply, or raise the error that it reports. `index` is the header X-Consul-Index."""
     text = data.decode(errors="replace")
-    if status == HTTPStatus.OK:
+    is_rolled_back = status == HTTPStatus.CONFLICT and ("index is stale" in text or "doesn't exist" in text)
+    if status == HTTPStatus.OK or is_rolled_back:
         with suppress(ValueError):
             body = json.loads(text)
             if index or (isinstance(body, dict) and "Results" in body):  # a read or a transaction
@@ -32,10 +39,9 @@ def parse(status: int, index: str | None, data: bytes) -> Reply:
         raise StoreRejected("Consul doesn't recognize the ACL token: check token=", reason="authentication")
     elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:
         # A transaction reports a denied permission with the status of a conflict, so check the text too.
-        advice = "pass a token= whose policy allows writing the store's key_prefix"
-        raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
-    elif (status == HTTPStatus.NOT_FOUND and index) or (status == HTTPStatus.CONFLICT and "index is stale" in text):
-        return Reply(None, int(index or 0))
+        raise access_denied()
+    elif status == HTTPStatus.NOT_FOUND and index:
+        return Reply(None, int(index))
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:
         raise StoreUnavailable(f"Consul is unavailable (HTTP {status}: {text.strip():.200})", reason="busy")
     elif status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
