@@ -205,3 +205,24 @@ async def test_request_is_not_repeated_because_another_has_a_shorter_timeout() -
             failover.request(lambda client: client.request(impatient), Deadline(2)),
         )
     assert (patient, impatient) == (["a"], ["a", "b"])
+
+
+@virtual_time
+async def test_client_that_keeps_replying_is_not_replaced_when_other_requests_time_out() -> None:
+    clients: set[SlowClient] = set()
+
+    async def send(client: SlowClient) -> None:
+        clients.add(client)
+        await client.request([])
+
+    async with aclosing(Failover("etcd", ["a"], SlowClient, concurrency=8)) as failover:
+        # Both clients have more requests than connections, so the requests with a short timeout never get a reply.
+        backlog: list[asyncio.Task[None]] = []
+        for _ in range(3):
+            for _ in range(2):
+                backlog += [asyncio.create_task(failover.request(send, Deadline(60))) for _ in range(50)]
+                await asyncio.sleep(1.1)
+            with pytest.raises(StoreUnavailable):
+                await failover.request(send, Deadline(2))
+        await asyncio.gather(*backlog)
+    assert len(clients) == 2  # including the spare one
