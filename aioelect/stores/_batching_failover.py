@@ -9,9 +9,6 @@ from aioelect._util.tasks import WaitGroup
 from aioelect.stores._batches import Batcher, Reply, Request, UseConnection
 from aioelect.stores._failover import C, Deadline, Failover
 
-# A batch must time out before its last caller leaves, because only a timeout replaces dead connections.
-_GRACE = 0.01
-
 
 @dataclass(frozen=True)
 class BatchMethod(Generic[C, Request, Reply]):
@@ -44,9 +41,12 @@ class BatchingFailover(Failover[C]):
             self._queues[method] = _Queue(self, method)
         queue: _Queue[C, Request, Reply] = self._queues[method]
         try:
-            async with asyncio.timeout(deadline.remaining() + _GRACE):
+            async with asyncio.timeout(deadline.remaining()):
                 return await queue.submit(request, deadline)
         except (TimeoutError, ConnectionAbortedError):  # the latter means that the event loop is ending
+            # The batch itself may time out much later or never, so dead connections must be replaced here.
+            for session in self._sessions.copy():
+                self._on_timeout(session, deadline.timeout)
             raise deadline.error(self._server) from None
 
 

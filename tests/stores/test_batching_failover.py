@@ -8,8 +8,9 @@ from contextlib import aclosing
 
 import pytest
 
-from aioelect import Partition, Partitions, StoreUnavailable
+from aioelect import Partition, Partitions, StoreRejected, StoreUnavailable
 from aioelect.stores import Claim, ConsulStore, EtcdStore, Granted
+from support.consul import Consul
 from support.proxy import Proxy
 from support.wait import eventually
 
@@ -88,6 +89,27 @@ async def test_locks_that_the_server_has_forgotten_fail_alone(
         server.delete(name)
     [held] = await take(store, 1)
     assert await renew(store, [*forgotten, held]) == [False, False, False, True]
+
+
+@pytest.mark.parametrize("kind", ["consul"])
+async def test_lock_that_another_program_has_overwritten_fails_alone(store: Store, consul: Consul, name: str) -> None:
+    overwritten, held = await take(store, 2)
+    consul.put(f"{name}/locks/lock-0", b"not a lease")
+    # The second renewal of each lock begins with a read.
+    renewals = [store.renew(claim, timeout=TIMEOUT) for claim in (held, held, overwritten, overwritten)]
+    results = await asyncio.gather(*renewals, return_exceptions=True)
+    assert results[:2] == [True, True] and isinstance(results[3], StoreRejected)
+
+
+async def test_connections_are_replaced_as_soon_as_one_renewal_of_a_batch_times_out(store: Store, proxy: Proxy) -> None:
+    patient, impatient = await take(store, 2)
+    old, held = set(proxy.connections), proxy.reply(times=None).hold()
+    waiting, failing = (asyncio.create_task(store.renew(c, timeout=t)) for c, t in [(patient, TIMEOUT), (impatient, 2)])
+    with pytest.raises(StoreUnavailable):
+        await failing
+    held.remove()
+    assert await waiting
+    await eventually(lambda: old.isdisjoint(proxy.connections))
 
 
 async def test_two_renewals_of_a_lock_in_one_batch_both_succeed(store: Store) -> None:

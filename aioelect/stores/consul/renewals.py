@@ -8,7 +8,7 @@ from aioelect.stores._cas.operation import Operation
 from aioelect.stores.consul.driver import ConsulDriver
 
 _BATCH_SIZE = 64  # the most operations that Consul allows in a transaction
-_READ = BatchMethod[Any, str, Entry](ConsulDriver.read_all, _BATCH_SIZE)
+_READ = BatchMethod[Any, str, Entry | None](ConsulDriver.read_all, _BATCH_SIZE)
 _WRITE = BatchMethod[Any, tuple[Entry, Value], Entry | None](ConsulDriver.write_all, _BATCH_SIZE, once=True)
 
 
@@ -17,7 +17,8 @@ class BatchedOperation(Operation):
 
     async def read(self, key: str) -> Entry:
         with self._failover.use() as failover:
-            return await failover.request_in_batch(_READ, key, self.deadline)
+            entry = await failover.request_in_batch(_READ, key, self.deadline)
+        return entry or await super().read(key)  # This finds out what is wrong, without failing the rest of the batch.
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
         with self._failover.use() as failover:

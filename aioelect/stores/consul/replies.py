@@ -20,12 +20,6 @@ class Reply(NamedTuple):
     raft_index: int
 
 
-def access_denied() -> StoreRejected:
-    """Return the error for an ACL token that lacks a permission."""
-    advice = "pass a token= whose policy allows writing the store's key_prefix"
-    return StoreRejected(f"Consul denies access: {advice}", reason="permission")
-
-
 def parse(status: int, index: str | None, data: bytes) -> Reply:
     """Parse a reply, or raise the error that it reports. `index` is the header X-Consul-Index."""
     text = data.decode(errors="replace")
@@ -39,7 +33,8 @@ def parse(status: int, index: str | None, data: bytes) -> Reply:
         raise StoreRejected("Consul doesn't recognize the ACL token: check token=", reason="authentication")
     elif status == HTTPStatus.FORBIDDEN or "Permission denied" in text:
         # A transaction reports a denied permission with the status of a conflict, so check the text too.
-        raise access_denied()
+        advice = "pass a token= whose policy allows writing the store's key_prefix"
+        raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
     elif status == HTTPStatus.NOT_FOUND and index:
         return Reply(None, int(index))
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:
