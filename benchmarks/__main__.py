@@ -5,6 +5,6 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))  # the benchmarks start servers with tests/support
 
-from bench.main import main
+from benchmarks.main import main
 
 main()

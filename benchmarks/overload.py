@@ -6,9 +6,9 @@ from functools import partial
 from typing import NamedTuple
 
 from aioelect import LeaseLost
-from bench import charts
-from bench.harness import Rows, in_fresh_process, in_processes
-from bench.libraries import CLOSEST, TTL, connect
+from benchmarks import charts
+from benchmarks.harness import Rows, in_fresh_process, in_processes
+from benchmarks.libraries import CLOSEST, TTL, connect
 from support.servers import Server
 
 

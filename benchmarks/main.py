@@ -11,14 +11,14 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from bench import cost, fleet, kubernetes, latency, overload, scheduler, throughput
-from bench.harness import Chart, Rows
-from bench.libraries import LIBRARIES
+from benchmarks import cost, fleet, kubernetes, latency, overload, scheduler, throughput
+from benchmarks.harness import Chart, Rows
+from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
 from support.servers import find_binary
 
-RESULTS = Path(__file__).parents[1] / "results.md"
-CHARTS = Path(__file__).parents[2] / "docs" / "charts"
+RESULTS = Path(__file__).parent / "results.md"
+CHARTS = Path(__file__).parents[1] / "docs" / "charts"
 CASES: dict[str, Callable[[bool], Rows]] = {
     "counts": cost.counts,
     "alone": throughput.alone,
@@ -48,7 +48,7 @@ PROGRAMS = {"postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apise
 
 def main() -> None:
     """Run the command line. A missed target doesn't change the exit code."""
-    parser = argparse.ArgumentParser(prog="python benchmarks", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--quick", action="store_true", help="only check that the cases work")
     parser.add_argument("--write", action="store_true", help="also update these cases in results.md and docs/charts")

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from bench.harness import Chart
-from bench.libraries import LIBRARIES
+from benchmarks.harness import Chart
+from benchmarks.libraries import LIBRARIES
 
 _COLORS = {library: f"C{number}" for number, library in enumerate(LIBRARIES)}
 

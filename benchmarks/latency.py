@@ -9,8 +9,8 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from statistics import median
 
-from bench.harness import Rows, in_background, in_processes, ms, relay
-from bench.libraries import LIBRARIES, TTL, Connected, connect
+from benchmarks.harness import Rows, in_background, in_processes, ms, relay
+from benchmarks.libraries import LIBRARIES, TTL, Connected, connect
 from support.servers import Server
 
 Connect = Callable[[], Connected]

@@ -11,8 +11,8 @@ from multiprocessing.sharedctypes import RawArray, RawValue
 from redis.asyncio import Redis
 
 from aioelect.scheduler import Interval, Run, Scheduler
-from bench.harness import Rows, in_background, in_processes, ms, percentile, relay, resident_bytes
-from bench.libraries import HOST, TTL
+from benchmarks.harness import Rows, in_background, in_processes, ms, percentile, relay, resident_bytes
+from benchmarks.libraries import HOST, TTL
 from support.servers import Server
 
 _DAY = 86400

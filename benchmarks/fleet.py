@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from aioelect import Elector, Interval, Partitions, Run, Scheduler
-from bench.harness import Rows, ms, on_all_cores
+from benchmarks.harness import Rows, ms, on_all_cores
 from simulation.cluster import Cluster
 from simulation.instance import Instance, Workload
 from simulation.workloads import work

@@ -9,8 +9,8 @@ from functools import partial
 from redis.asyncio import Redis
 
 from aioelect import FencedLock, LeaseLost
-from bench.harness import Rows, in_fresh_process, in_processes, resident_bytes
-from bench.libraries import HOST, LIBRARIES, TTL, MakeLock, connect
+from benchmarks.harness import Rows, in_fresh_process, in_processes, resident_bytes
+from benchmarks.libraries import HOST, LIBRARIES, TTL, MakeLock, connect
 from support.counting import count_bytecodes, count_iterations
 from support.servers import Server
 

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import redis
 
-from bench import charts
-from bench.harness import Rows, in_fresh_process, in_processes, ms, percentile, relay
-from bench.libraries import (
+from benchmarks import charts
+from benchmarks.harness import Rows, in_fresh_process, in_processes, ms, percentile, relay
+from benchmarks.libraries import (
     BLOCKING_LIBRARIES,
     CLOSEST,
     FILE_LIBRARIES,

@@ -14,9 +14,9 @@ from lightkube import AsyncClient, KubeConfig
 
 from aioelect import FencedLock, Term
 from aioelect.stores import KubernetesStore
-from bench.harness import Rows, ms
-from bench.latency import time_hand_overs
-from bench.libraries import MakeLock
+from benchmarks.harness import Rows, ms
+from benchmarks.latency import time_hand_overs
+from benchmarks.libraries import MakeLock
 from support.kubernetes import ApiServer, Kubernetes
 from support.wait import eventually
 
