@@ -153,6 +153,7 @@ async def test_hundreds_of_partitions_are_kept_while_each_reply_takes_a_second(s
     async def consume(_: Partition) -> None:
         await asyncio.Event().wait()
 
+    # This is half of what both stores were measured to keep at this latency.
     async with Partitions(store, "orders", count=256).running(consume) as partitions:
         await eventually(lambda: len(partitions.held) == 256, timeout=200)
         held, slow = partitions.held, proxy.reply(times=None).delay(1)
