@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from benchmarks import cost, fleet, kubernetes, latency, overload, scheduler, throughput
+from benchmarks import cost, fleet, kubernetes, latency, overload, renewals, scheduler, throughput
 from benchmarks.harness import Chart, Rows
 from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
@@ -35,6 +35,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "takeover": latency.take_over,
     "idle": cost.idle,
     "held": cost.held,
+    "renewals": renewals.renewals,
     "growth": cost.growth,
     "scheduler": scheduler.scheduler,
     "jobs": scheduler.many_jobs,
@@ -43,7 +44,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "kubernetes": kubernetes.hand_over,
 }
 # The cases that need `make servers`.
-PROGRAMS = {"postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apiserver"}
+PROGRAMS = {"postgres": "postgres", "mysql": "mysqld", "renewals": "consul", "kubernetes": "kube-apiserver"}
 
 
 def main() -> None:
