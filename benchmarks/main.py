@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from benchmarks import cost, fleet, kubernetes, latency, overload, scheduler, service, throughput
+from benchmarks import cost, fleet, kubernetes, latency, overload, renewals, scheduler, service, throughput
 from benchmarks.harness import Chart, Rows
 from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
@@ -36,6 +36,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "takeover": latency.take_over,
     "idle": cost.idle,
     "held": cost.held,
+    "renewals": renewals.renewals,
     "growth": cost.growth,
     "scheduler": scheduler.scheduler,
     "jobs": scheduler.many_jobs,
@@ -44,7 +45,13 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "kubernetes": kubernetes.hand_over,
 }
 # The cases that need `make servers`.
-PROGRAMS = {"service": "hey", "postgres": "postgres", "mysql": "mysqld", "kubernetes": "kube-apiserver"}
+PROGRAMS = {
+    "service": "hey",
+    "postgres": "postgres",
+    "mysql": "mysqld",
+    "renewals": "consul",
+    "kubernetes": "kube-apiserver",
+}
 
 
 def main() -> None:

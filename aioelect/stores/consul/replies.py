@@ -12,7 +12,7 @@ class Reply(NamedTuple):
     """A reply from Consul.
 
     Attributes:
-        body: the decoded JSON, or None for a missing key or a conflict.
+        body: the decoded JSON, or None for a missing key.
         raft_index: the index to pass to the next blocking query.
     """
 
@@ -23,7 +23,8 @@ class Reply(NamedTuple):
 def parse(status: int, index: str | None, data: bytes) -> Reply:
     """Parse a reply, or raise the error that it reports. `index` is the header X-Consul-Index."""
     text = data.decode(errors="replace")
-    if status == HTTPStatus.OK:
+    is_rolled_back = status == HTTPStatus.CONFLICT and ("index is stale" in text or "doesn't exist" in text)
+    if status == HTTPStatus.OK or is_rolled_back:
         with suppress(ValueError):
             body = json.loads(text)
             if index or (isinstance(body, dict) and "Results" in body):  # a read or a transaction
@@ -34,8 +35,8 @@ def parse(status: int, index: str | None, data: bytes) -> Reply:
         # A transaction reports a denied permission with the status of a conflict, so check the text too.
         advice = "pass a token= whose policy allows writing the store's key_prefix"
         raise StoreRejected(f"Consul denies access: {advice}", reason="permission")
-    elif (status == HTTPStatus.NOT_FOUND and index) or (status == HTTPStatus.CONFLICT and "index is stale" in text):
-        return Reply(None, int(index or 0))
+    elif status == HTTPStatus.NOT_FOUND and index:
+        return Reply(None, int(index))
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS:
         raise StoreUnavailable(f"Consul is unavailable (HTTP {status}: {text.strip():.200})", reason="busy")
     elif status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:

@@ -6,23 +6,22 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Generic, TypeVar
 
-import asyncpg
-
 from aioelect._util.tasks import WaitGroup
 
+Connection = TypeVar("Connection")
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")
 
-UseConnection = Callable[[asyncpg.Connection], Awaitable[None]]
+UseConnection = Callable[[Connection], Awaitable[None]]
 _Batch = dict[asyncio.Future[Reply], Request]
 
 
-class Batcher(Generic[Request, Reply]):
+class Batcher(Generic[Connection, Request, Reply]):
     """Adds requests to a batch until the batch is full or has obtained a connection.
 
     Args:
-        run: calls a function with a connection, as `Pool.run` does.
-        send: sends the requests, and returns their replies in the same order. It must use a single statement. The
+        run: calls a function with a connection, as `Pool.run` does. If it tries several, the first reply counts.
+        send: sends the requests, and returns their replies in the same order. In SQL, it must be one statement. The
             server would otherwise keep rows locked while it waits for the rest of a batch, which may never arrive.
         tasks: the group that runs the task of each batch.
         max_size: the most requests in one batch.
@@ -30,8 +29,8 @@ class Batcher(Generic[Request, Reply]):
 
     def __init__(
         self,
-        run: Callable[[UseConnection, float], Coroutine[object, None, None]],
-        send: Callable[[list[Request], asyncpg.Connection], Awaitable[Sequence[Reply]]],
+        run: Callable[[UseConnection[Connection], float], Coroutine[object, None, None]],
+        send: Callable[[list[Request], Connection], Awaitable[Sequence[Reply]]],
         tasks: WaitGroup,
         max_size: float = math.inf,
     ) -> None:
@@ -41,8 +40,8 @@ class Batcher(Generic[Request, Reply]):
         self._max_size = max_size
         self._open: tuple[_Batch[Reply, Request], asyncio.Task[None]] | None = None
 
-    async def submit(self, request: Request, timeout: float) -> Reply:
-        """Send a request with the next batch, and return its reply. The caller must enforce `timeout`.
+    def submit(self, request: Request, timeout: float) -> Awaitable[Reply]:
+        """Add a request to the next batch at once. The caller must await the reply, and enforce `timeout`.
 
         If the caller is cancelled, the request is dropped unless it has been sent. Other requests are not affected.
         """
@@ -52,6 +51,11 @@ class Batcher(Generic[Request, Reply]):
         # Each caller has its own future. If they all waited for the task, cancelling them would take quadratic time.
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         batch[reply] = request
+        return self._wait(reply, batch, task)
+
+    async def _wait(
+        self, reply: asyncio.Future[Reply], batch: _Batch[Reply, Request], task: asyncio.Task[None]
+    ) -> Reply:
         try:
             return await reply
         except asyncio.CancelledError:
@@ -67,10 +71,10 @@ class Batcher(Generic[Request, Reply]):
         task.add_done_callback(partial(self._on_done, batch))
         return batch, task
 
-    async def _send_batch(self, batch: _Batch[Reply, Request], connection: asyncpg.Connection) -> None:
+    async def _send_batch(self, batch: _Batch[Reply, Request], connection: Connection) -> None:
         self._close(batch)
         replies = [reply for reply in batch if not reply.cancelled()]
-        results = await self._send([batch[reply] for reply in replies], connection)
+        results = await self._send([batch[reply] for reply in replies], connection) if replies else []
         for reply, result in zip(replies, results, strict=True):
             if not reply.done():
                 reply.set_result(result)
