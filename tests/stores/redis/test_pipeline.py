@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+import uvloop
 from redis.asyncio import Redis
 
 from aioelect import (
@@ -214,3 +215,19 @@ async def test_unreachable_server_causes_the_work_to_be_cancelled(proxy: Proxy, 
         async with FencedLock(proxy.client(socket_timeout=None), name, ttl=1):
             proxy.black_hole()
             await asyncio.Future()
+
+
+def test_timeout_that_is_already_due_works_on_uvloop(server: Server) -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        store, reads = RedisStore(server.client()), []
+        await store.holder("a", timeout=TIMEOUT)
+        for _ in range(20):  # in each iteration, a request finds the timer of an earlier one
+            reads.append(asyncio.create_task(store.holder("a", timeout=0.0001)))
+            await asyncio.sleep(0)
+        results = await asyncio.gather(*reads, return_exceptions=True)
+        errors.extend(result for result in results if "AttributeError" in repr(result))
+
+    errors: list[object] = []
+    uvloop.run(main())
+    assert not errors
