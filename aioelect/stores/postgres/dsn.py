@@ -87,19 +87,20 @@ def _reject_unknown(options: Mapping[str, object]) -> None:
 
 def _url_per_host(address: str, query: dict[str, str]) -> list[str]:
     authority, _, database = address.partition("/")
+    path = f"/{database}" if database else ""  # after a lone "/", asyncpg would ignore `dbname` and PGDATABASE
     login, at, listed = authority.rpartition("@")
     # asyncpg would take the rest of a password after "@" for the host, and a password without "@HOST" for the port.
     login = quote(login, safe="%:", errors="surrogatepass")
     if not all(re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host) for host in listed.split(",")):
         raise _invalid("expected [USER:PASSWORD@]HOST[:PORT] with a numeric port")
     if listed:
-        return [f"postgresql://{login}{at}{host}/{database}?{urlencode(query)}" for host in listed.split(",")]
+        return [f"postgresql://{login}{at}{host}{path}?{urlencode(query)}" for host in listed.split(",")]
     # The hosts may also be options, with one port for all of them or a port for each. asyncpg ignores empty options.
     hosts, ports = query.get("host", "").split(","), query.get("port", "").split(",")
     if len(ports) not in (1, len(hosts)):
         raise _invalid("the option port must list either one port, or a port for each host")
     return [
-        f"postgresql://{login}{at}/{database}?{urlencode({**query, 'host': host, 'port': port})}"
+        f"postgresql://{login}{at}{path}?{urlencode({**query, 'host': host, 'port': port})}"
         for host, port in zip(hosts, itertools.cycle(ports))
     ]
 

@@ -126,3 +126,17 @@ def test_option_that_cannot_be_honoured_raises(option: str) -> None:
     with pytest.raises(ConfigurationError, match=option.partition("=")[0]) as caught:
         PostgresStore(f"postgresql://app:hunter2@host/app?{option}")
     assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("address", ["?host=127.0.0.1&port={}", "127.0.0.1:{}?sslmode=prefer"])
+@pytest.mark.parametrize("source", ["dbname", "PGDATABASE"])
+async def test_url_without_a_path_uses_the_database_that_is_named_elsewhere(
+    shared_postgres: Postgres, postgres: str, monkeypatch: pytest.MonkeyPatch, address: str, source: str
+) -> None:
+    url, database = f"postgresql://postgres@{address.format(shared_postgres.port)}", postgres.rpartition("/")[2]
+    if source == "dbname":
+        url += f"&dbname={database}"
+    else:
+        monkeypatch.setenv(source, database)
+    async with FencedLock(postgres, "a"):
+        assert await PostgresStore(url).holder("a", timeout=TIMEOUT)
