@@ -51,6 +51,8 @@ def test_password_without_a_host_is_rejected(scheme: str) -> None:
     "url",
     [
         "redis://me@home:a@b@prod:6379?client_name=me@pod",
+        "rediss://:pw@prod:6379?ssl_ca_certs=/etc/openssl@3/cert.pem",
+        "redis+sentinel://prod:26379/main?sentinel_username=me@home",
         "unix:///run/redis@6379.sock",
         "mysql://me:a%23b@prod/app?ssl_ca=/etc/openssl@3/cert.pem",
         "postgresql://[::1]:5432/app?user=me@home&password=a@b",
