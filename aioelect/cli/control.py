@@ -26,12 +26,12 @@ async def pause(store: Store, scheduler: str, job: str, as_json: bool) -> None:
     """
     status = await find_job(store, scheduler, job)
     await Scheduler(store, scheduler).pause(job)
-    message = f"Paused {job!r}."
+    message, note = f"Paused {job!r}.", ""
     if status.running_on:
         message += f" Its current run continues on {status.running_on}."
-        message += f"\nStop that run with {command('cancel', scheduler, job)}."
+        note = f"Stop that run with {command('cancel', scheduler, job)}."
     result = {"scheduler": scheduler, "job": job, "paused": True, "running_on": status.running_on}
-    report(message, result, as_json=as_json)
+    report(message, result, as_json=as_json, note=note)
 
 
 @click.command()
@@ -104,10 +104,12 @@ async def trigger(store: Store, scheduler: str, job: str, due: datetime | None, 
     status = await find_job(store, scheduler, job)
     await Scheduler(store, scheduler).request_run(job, due=due)
     message = f"Requested a run of {job!r}" + (f" with the due time {format_due(due)}." if due else ".")
+    note = ""
     if status.paused:
-        message += f"\nThe job is paused, so the run starts after {command('resume', scheduler, job)}."
+        note = f"The job is paused, so the run starts after {command('resume', scheduler, job)}."
     elif status.running_on:
-        message += f"\nIt starts when the current run on {status.running_on} has ended."
+        note = f"It starts when the current run on {status.running_on} has ended."
     elif status.assigned_to is None:
-        message += "\nNo running instance has this job, so the run has to wait until one starts."
-    report(message, {"scheduler": scheduler, "job": job, "due": due, "paused": status.paused}, as_json=as_json)
+        note = "No running instance has this job, so the run has to wait until one starts."
+    result = {"scheduler": scheduler, "job": job, "due": due, "paused": status.paused}
+    report(message, result, as_json=as_json, note=note)

@@ -42,12 +42,12 @@ def print_json(value: object) -> None:
     click.echo(json.dumps(value, default=datetime.isoformat))
 
 
-def report(message: str, result: object, *, as_json: bool) -> None:
+def report(message: str, result: object, *, as_json: bool, note: str = "") -> None:
     """Print what a command has done, either as a message or as JSON."""
     if as_json:
         print_json(result)
     else:
-        click.echo(one_line(message))
+        click.echo("\n".join(one_line(line) for line in (message, note) if line))
 
 
 def console() -> Console:

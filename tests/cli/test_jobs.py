@@ -158,3 +158,11 @@ async def test_watch_continues_while_the_store_has_no_jobs(shell: Shell, redis: 
     await watch.says("no jobs were found")
     server.call("SET", "aioelect:{jobs:shop}:record", "restored\n")
     await watch.says("restored")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("command", "note"), [("pause", "Stop that run"), ("trigger", "It starts when")])
+async def test_note_about_the_current_run_has_its_own_line(
+    shell: Shell, shop: Scheduler, command: str, note: str
+) -> None:
+    assert f"\n{note}" in (await shell.call(command, "shop", "export")).out
