@@ -29,18 +29,11 @@ class Index:
 
     def _decode(self, text: str | None) -> set[str]:
         lines = set((text or "").split("\n")) - {""}
-        if self._scheduler and lines and self._are_job_names(lines):
-            return lines
         names = set(filter(self._is_valid, lines))
         if names != lines:
             message = "the record %r is corrupt, so some jobs may not be listed until their instances have repaired it"
             log_throttled(self._records, "corrupt", logging.WARNING, message, self._record)
         return names
-
-    def _are_job_names(self, lines: set[str]) -> bool:
-        """Check thousands of names quickly. Only its characters or its length can make a job's name invalid."""
-        characters = set("".join(lines))
-        return all(map(self._is_valid, characters)) and self._is_valid(max(map(str.encode, lines), key=len).decode())
 
     def _is_valid(self, name: str) -> bool:
         try:
