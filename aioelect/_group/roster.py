@@ -15,6 +15,7 @@ _DATA_TYPES = {
     "count": int,
     "partitions": tuple[int, ...],
     "declined": dict[str, tuple[str, ...]],
+    "revision": int,
     "id": str,
     "vacancies": int,
     "vacant": tuple[str, ...],

@@ -301,3 +301,31 @@ async def test_recovered_instance_loses_no_partitions_to_a_crash_looping_instanc
             faults.partition()
         await asyncio.sleep(1)
         assert len(recovered.held) == 12
+
+
+@virtual_time
+async def test_no_partition_moves_if_the_store_goes_back_to_an_older_roster() -> None:
+    async with Group() as group:
+        await group.join()
+        old = await group.store.read_record("partitions:a", timeout=1)
+        await group.join()
+        await asyncio.sleep(60)
+        starts, current = group.starts, await group.store.read_record("partitions:a", timeout=1)
+        assert old and await group.store.write_record("partitions:a", old, expected=current, timeout=1)
+        await asyncio.sleep(60)
+        assert group.starts == starts
+
+
+@virtual_time
+async def test_no_partition_is_declined_after_a_long_outage(caplog: pytest.LogCaptureFixture) -> None:
+    async with Group() as group:
+        faults = Faults(group.store)
+        for _ in range(3):
+            await group.join(Faults(faults))
+        await asyncio.sleep(60)
+        faults.fail_next(100_000)
+        await asyncio.sleep(25)
+        assert not group.busy
+        faults.heal()
+        await asyncio.sleep(30)
+        assert len(group.busy) == 12 and "keeps failing here" not in caplog.text

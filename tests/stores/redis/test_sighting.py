@@ -113,7 +113,7 @@ async def test_follower_stands_back_if_a_snapshot_lacks_the_renewals_that_it_has
     own_server.save()
     token = own_server.call("GET", "aioelect:{x}:fence")
     own_server.call("SET", "aioelect:{x}", "a" * 32 + " a", "EX", 60)
-    assert await store.renew(claim("a", ttl=85), timeout=PATIENCE)  # has the effect of a renewal 25 s later
+    assert await store.renew(claim("a", ttl=72.5), timeout=PATIENCE)  # has the effect of a renewal 25 s later
     await ask(store, claim("b"))
     own_server.kill()
     await own_server.astart()
@@ -157,3 +157,8 @@ async def test_waiter_for_a_plain_lock_does_not_stand_back(redis: Redis) -> None
     await ask(store, claim("b", announce=False))
     await redis.flushall()
     assert isinstance(await ask(store, claim("b", announce=False)), Granted)
+
+
+async def test_counter_that_a_follower_has_seen_outlasts_a_leader_with_a_long_ttl(redis: Redis) -> None:
+    await ask(RedisStore(redis), claim("a", ttl=600))
+    assert await redis.ttl("aioelect:{x}:fence") > 600 + 0.8 * 600  # until its next attempt, and then the deadline
