@@ -306,8 +306,9 @@ async def test_recovered_instance_loses_no_partitions_to_a_crash_looping_instanc
 @virtual_time
 async def test_no_partition_moves_if_the_store_goes_back_to_an_older_roster() -> None:
     async with Group() as group:
-        await group.join()
+        replaced = await group.join()
         old = await group.store.read_record("partitions:a", timeout=1)
+        replaced.stop()
         await group.join()
         await asyncio.sleep(60)
         starts, current = group.starts, await group.store.read_record("partitions:a", timeout=1)
