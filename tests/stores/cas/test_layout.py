@@ -122,8 +122,9 @@ async def test_undone_acquisition_cannot_arrive_late(store: RecordStore, proxy: 
         await acquiring
     assert not await store.release(claim, timeout=10)
     connection = write.hits[0].connection
+    reply = proxy.reply(connection=connection).delay(0)
     write.release()
-    await eventually(lambda: connection not in proxy.connections)
+    await eventually(lambda: reply.hits or connection not in proxy.connections)  # the write has reached the server
     await asyncio.sleep(0.2)
     assert await store.holder("a", timeout=10) is None
 
