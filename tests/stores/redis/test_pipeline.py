@@ -66,6 +66,20 @@ async def test_loop_that_blocks_before_the_write_causes_no_timeout(redis: Redis)
     assert isinstance(await ask(store, new_claim("a"), timeout=1), Granted)
 
 
+async def test_loop_that_blocks_just_before_a_timeout_check_causes_no_timeout(own_server: Server) -> None:
+    store = RedisStore(own_server.client())
+    await cycle(store, "warm")
+    own_server.pause()
+    asking = asyncio.create_task(ask(store, new_claim("a"), timeout=2))
+    await asyncio.sleep(0)  # the task writes its request
+    time.sleep(0.6)
+    await asyncio.sleep(0)  # a check is due in this iteration, and there was no reply to read
+    own_server.resume()
+    time.sleep(1.5)
+    assert own_server.call("EXISTS", key("a"))
+    assert isinstance(await asking, Granted)
+
+
 async def test_slow_connection_is_kept_after_a_timeout(proxy: Proxy) -> None:
     store = RedisStore(proxy.client(db=1))
     await cycle(store, "warm")
