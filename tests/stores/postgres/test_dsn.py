@@ -128,6 +128,12 @@ def test_option_that_cannot_be_honoured_raises(option: str) -> None:
     assert "hunter2" not in str(caught.value)
 
 
+def test_unencoded_password_raises_without_being_shown() -> None:
+    with pytest.raises(ConfigurationError, match="%2F") as caught:
+        PostgresStore("postgresql://app:hunter2/x@host/app")
+    assert "hunter2" not in str(caught.value)
+
+
 @pytest.mark.parametrize("address", ["?host=127.0.0.1&port={}", "127.0.0.1:{}?sslmode=prefer"])
 @pytest.mark.parametrize("source", ["dbname", "PGDATABASE"])
 async def test_url_without_a_path_uses_the_database_that_is_named_elsewhere(
