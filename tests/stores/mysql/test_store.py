@@ -211,7 +211,8 @@ async def test_prefixes_are_independent(url: str) -> None:
 
 async def test_rows_of_unused_names_are_deleted_and_held_locks_stay(url: str) -> None:
     store = MysqlStore(url)
-    await asyncio.gather(*(take(store, new_claim(str(number))) for number in range(1200)))
+    for first in range(0, 1200, 100):  # all at once, they would time out on a slow machine
+        await asyncio.gather(*(take(store, new_claim(str(first + number))) for number in range(100)))
     # Two minutes pass, in which all locks expire but one.
     execute(url, "UPDATE aioelect_locks SET token = token - 120000000, expires = IF(name = '7', expires, 1)")
     [(highest,)] = execute(url, "SELECT MAX(token) FROM aioelect_locks WHERE name <> '7'")
