@@ -6,6 +6,7 @@ can therefore have several open blocks, and each must see and release only its o
 
 from contextvars import ContextVar
 from dataclasses import dataclass
+from types import FrameType
 from weakref import ref
 
 from aioelect._redispy.hold import Hold
@@ -17,6 +18,7 @@ class Block:
 
     key: object  # equal for all objects of the same lock
     caller: ref[object]  # the task or thread that has entered it; a failed task would keep its generator alive
+    generator: FrameType | None  # the generator in which it is written, if any
     hold: Hold | None = None
 
 
@@ -30,9 +32,9 @@ class Blocks:
         self._key = key
         self._open: dict[Block, None] = {}  # in the order of their latest acquisitions
 
-    def new(self, caller: object) -> Block:
+    def new(self, caller: object, generator: FrameType | None) -> Block:
         """Return a block that the current context is entering."""
-        block = Block(self._key, ref(caller))
+        block = Block(self._key, ref(caller), generator)
         _entered.set((block, *[outer for outer in _entered.get() if outer.hold]))
         return block
 
@@ -46,7 +48,7 @@ class Blocks:
     def close(self, block: Block) -> None:
         """Forget a block. This method is idempotent."""
         self._open.pop(block, None)
-        block.hold = block.key = None  # the context keeps the block alive
+        block.hold = block.key = block.generator = None  # the context keeps the block alive
 
     def current(self) -> Block | None:
         """Return the block in which the current code runs, or in which its task was started."""
@@ -59,12 +61,15 @@ class Blocks:
         """Return the current block, if `caller` has entered it."""
         return block if (block := self.current()) and block.caller() is caller else None
 
-    def exiting(self, caller: object, error: BaseException | None) -> Block | None:
-        """Return the block that `caller` is exiting with `error`: its own, or else the oldest.
+    def exiting(self, caller: object, generator: FrameType | None, error: BaseException | None) -> Block | None:
+        """Return the block that `caller` is exiting with `error`: the generator's, its own, or else the oldest.
 
-        A generator may be closed anywhere, even inside its successor's block, so it always ends the oldest. Only the
-        newest block can hold the lock, so a wrong guess never releases a lock that is in use.
+        A generator may be closed anywhere, even inside its successor's block, so the caller's own block is skipped
+        then. Only the newest block can hold the lock, so taking the oldest never releases a lock that is in use.
         """
+        for block in reversed(self._open.copy()):
+            if generator and block.generator is generator:
+                return block
         own = None if isinstance(error, GeneratorExit) else self.entered_by(caller)
         return own or next(iter(self._open.copy()), None)
 

@@ -2,8 +2,9 @@
 
 import asyncio
 import gc
-from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Any
 
 import pytest
 
@@ -167,3 +168,150 @@ async def test_asyncio_still_reports_the_exception_of_the_failed_task() -> None:
     gc.collect()
     assert reported == ["Task exception was never retrieved"]
     await chunks.aclose()
+
+
+class Subclass(Semaphore):
+    async def __aenter__(self) -> Term:
+        return await super().__aenter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return await super().__aexit__(*error)
+
+
+class Wrapper:
+    def __init__(self, block: Block) -> None:
+        self._block = block
+
+    async def __aenter__(self) -> Term:
+        return await self._block.__aenter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return await self._block.__aexit__(*error)
+
+
+@asynccontextmanager
+async def managed(block: Block) -> AsyncIterator[Term]:
+    async with block as term:
+        yield term
+
+
+async def stream_with_a_stack(block: Block) -> Stream:
+    async with AsyncExitStack() as stack:
+        yield await stack.enter_async_context(block)
+
+
+async def stream_that_closes_its_stack(block: Block) -> Stream:
+    stack = AsyncExitStack()
+    try:
+        yield await stack.enter_async_context(block)
+    finally:
+        await stack.aclose()
+
+
+ENTRIES: dict[str, tuple[type[Semaphore], Callable[[Block], Stream]]] = {
+    "directly": (Semaphore, stream),
+    "exit stack": (Semaphore, stream_with_a_stack),
+    "closed exit stack": (Semaphore, stream_that_closes_its_stack),
+    "subclass": (Subclass, stream),
+    "wrapper": (Semaphore, lambda block: stream(Wrapper(block))),
+    "asynccontextmanager": (Semaphore, lambda block: stream(managed(block))),
+}
+
+
+async def finish(streams: list[Stream], shared: Block) -> None:
+    await anext(streams.pop(), None)
+
+
+async def drop(streams: list[Stream], shared: Block) -> None:
+    streams.pop()
+    await asyncio.sleep(1)
+
+
+async def hand_on(streams: list[Stream], shared: Block) -> None:
+    await asyncio.create_task(finish(streams, shared))
+
+
+async def close_in_a_block(streams: list[Stream], shared: Block) -> None:
+    async with shared as own:
+        await streams.pop().aclose()
+        own.check()
+
+
+async def finish_in_a_block(streams: list[Stream], shared: Block) -> None:
+    async with shared as own:
+        await finish(streams, shared)
+        own.check()
+
+
+async def finish_in_another_generator(streams: list[Stream], shared: Block) -> None:
+    async def outer() -> Stream:
+        async with shared as own:
+            await anext(streams.pop(), None)
+            yield own
+
+    async for own in outer():
+        own.check()
+
+
+@pytest.mark.parametrize(
+    "end", [finish, drop, hand_on, close_in_a_block, finish_in_a_block, finish_in_another_generator]
+)
+@pytest.mark.parametrize("entry", ENTRIES)
+@virtual_time
+async def test_generator_releases_its_own_permit_of_a_shared_semaphore(
+    entry: str, end: Callable[[list[Stream], Block], Awaitable[None]]
+) -> None:
+    semaphore_class, make_stream = ENTRIES[entry]
+    shared = semaphore_class(store := MemoryStore(), "a", permits=4, wait=0)
+    older, newer, ending = make_stream(shared), make_stream(shared), [make_stream(shared)]
+    terms = [await asyncio.ensure_future(anext(each)) for each in (older, ending[0], newer)]
+    await end(ending, shared)
+    assert [term.is_valid for term in terms] == [True, False, True]
+    await older.aclose()
+    await newer.aclose()
+    assert not await store.names(timeout=1)
+
+
+@virtual_time
+async def test_generator_that_has_released_a_shared_lock_early_leaves_its_successor_alone() -> None:
+    shared = FencedLock(MemoryStore(), "a")
+    first = await asyncio.ensure_future(anext(chunks := stream(shared)))
+    await first.release()
+    async with shared as successor:
+        await anext(chunks, None)
+        successor.check()
+
+
+@virtual_time
+async def test_block_that_a_helper_has_entered_for_a_generator_is_matched_by_its_task() -> None:
+    shared = Semaphore(MemoryStore(), "a", permits=2)
+
+    async def enter(stack: AsyncExitStack) -> Term:
+        return await stack.enter_async_context(shared)
+
+    async def with_helper() -> Stream:
+        async with AsyncExitStack() as stack:
+            yield await enter(stack)
+
+    other = await asyncio.ensure_future(anext(chunks := stream(shared)))
+    (own,) = [term async for term in with_helper()]
+    assert (own.is_valid, other.is_valid) == (False, True)
+    await chunks.aclose()
+
+
+@virtual_time
+async def test_helper_that_closes_an_abandoned_block_leaves_the_successor_its_lock() -> None:
+    shared = FencedLock(MemoryStore(), "a")
+
+    async def helper() -> Term:
+        return await shared.__aenter__()
+
+    async def with_helper() -> Stream:
+        async with AsyncExitStack() as stack:
+            stack.push_async_exit(shared)
+            yield await helper()
+
+    await abandon(chunks := with_helper())
+    async with shared as successor:
+        await chunks.aclose()
+        successor.check()

@@ -239,13 +239,11 @@ async def start(generator: AsyncGenerator[Term, None]) -> Term:
 @virtual_time
 async def test_ambiguous_exit_releases_no_permit(caplog: pytest.LogCaptureFixture) -> None:
     limit = Semaphore(MemoryStore(), "a", permits=2)
-    first, second = stream(limit), stream(limit)
-    terms = [await start(first), await asyncio.create_task(start(second))]
+    terms = await asyncio.gather(limit.__aenter__(), limit.__aenter__())
     with pytest.raises(UsageError, match="Semaphore object of its own"):
-        await asyncio.create_task(start(first))
+        await limit.__aexit__(None, None, None)
     assert all(term.is_valid for term in terms)
     assert "Semaphore object of its own" in caplog.text
-    await second.aclose()
 
 
 @virtual_time
