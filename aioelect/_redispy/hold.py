@@ -1,10 +1,10 @@
 """`Hold`: one acquisition of a redis-py lock."""
 
-import weakref
 from contextlib import suppress
 from typing import NamedTuple
 
-from aioelect._core.lifecycle import LockTerm, State
+from aioelect._core.dropped import if_dropped
+from aioelect._core.lifecycle import LockTerm
 from aioelect._term import BaseTerm
 from aioelect.stores.redis.redispy import RedisPyStore
 
@@ -40,10 +40,7 @@ class Hold(NamedTuple):
 
         We don't learn of a release by another process, so the term and its timer would otherwise remain for weeks.
         """
-        term = self.term
-        finalizer = weakref.finalize(self.public, expire_soon, term)
-        finalizer.atexit = False
-        term.add_observer(lambda: term.state >= State.RELEASING and finalizer.detach())
+        if_dropped(self.public, self.term, self.term.expire)
 
 
 def expire_soon(term: LockTerm) -> None:

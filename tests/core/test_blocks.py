@@ -4,7 +4,6 @@ import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
-from typing import Any
 
 import pytest
 
@@ -174,7 +173,7 @@ class Subclass(Semaphore):
     async def __aenter__(self) -> Term:
         return await super().__aenter__()
 
-    async def __aexit__(self, *error: Any) -> bool | None:
+    async def __aexit__(self, *error: object) -> bool | None:
         return await super().__aexit__(*error)
 
 
@@ -185,7 +184,7 @@ class Wrapper:
     async def __aenter__(self) -> Term:
         return await self._block.__aenter__()
 
-    async def __aexit__(self, *error: Any) -> bool | None:
+    async def __aexit__(self, *error: object) -> bool | None:
         return await self._block.__aexit__(*error)
 
 
