@@ -38,6 +38,7 @@ class _Lifecycle(Protocol):
     def start_task(self, function: Callable[[], Awaitable[object]]) -> object: ...
     async def run_in_thread(self, function: Callable[[], R]) -> R: ...
     async def wait_stopping(self, timeout: float) -> bool: ...
+    def warn_of_hung_iteration(self, seconds: float) -> None: ...
 
 
 class BaseTerm:
@@ -244,6 +245,10 @@ class Term(BaseTerm):
     ) -> AsyncIterator[None]:
         """Iterate at a fixed rate until the term is `stopping`. A late iteration doesn't delay the following ones.
 
+        The lock stays held while an iteration hangs, so put its I/O inside `asyncio.timeout()`. Run blocking code with
+        `to_thread()` there, because a thread from `asyncio.to_thread()` would continue after the timeout. If an
+        iteration has lasted for both 60 s and ten intervals, a warning is logged, once per term.
+
         Args:
             interval: the time between iterations, in seconds or as a timedelta. It must be at least 1 ms.
             jitter: the maximum delay of each iteration. It must not exceed `interval`. Each delay is random, whereas a
@@ -256,7 +261,10 @@ class Term(BaseTerm):
         Raises:
             ConfigurationError: an argument is invalid.
         """
-        return Ticks(self._lifecycle.wait_stopping, interval, jitter, missed, immediately=immediately)
+        lifecycle = self._lifecycle
+        return Ticks(
+            lifecycle.wait_stopping, lifecycle.warn_of_hung_iteration, interval, jitter, missed, immediately=immediately
+        )
 
 
 def check_loop(lifecycle: _Lifecycle) -> None:

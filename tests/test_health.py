@@ -1,13 +1,20 @@
 """What `health()` reports, and how an elector in the background reports its errors."""
 
 import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from functools import partial
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, Partitions, Scheduler, StoreRejected, UsageError
+from aioelect import ConfigurationError, Elector, Partitions, Scheduler, StoreLike, StoreRejected, UsageError
+from aioelect.events import Event, Listener, RequestFailed
 from aioelect.health import Health
+from aioelect.stores import Hint
 from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.servers import Server
 from support.virtual import forever
+from support.wait import eventually
 
 
 @virtual_time
@@ -67,16 +74,75 @@ async def test_stop_outside_the_event_loop_raises(in_another_loop: bool) -> None
             await asyncio.to_thread(lambda: asyncio.run(stop()) if in_another_loop else elector.stop())
 
 
-@pytest.mark.parametrize(("reason", "is_retried"), [("unknown", True), ("authentication", False)])
+Service = Elector | Partitions | Scheduler
+
+
+def make_scheduler(store: StoreLike, listeners: Iterable[Listener] = ()) -> Scheduler:
+    scheduler = Scheduler(store, "a", listeners=listeners)
+    scheduler.add(forever, 1)
+    return scheduler
+
+
+SERVICES: dict[str, Callable[..., Service]] = {
+    "elector": partial(Elector, name="a"),
+    "partitions": partial(Partitions, name="a", count=1),
+    "scheduler": make_scheduler,
+}
+
+
+def running(service: Service) -> AbstractAsyncContextManager[Service]:
+    return service.running() if isinstance(service, Scheduler) else service.running(forever)
+
+
+@pytest.mark.parametrize(("reason", "is_known"), [("unknown", False), ("authentication", True)])
+@pytest.mark.parametrize("kind", SERVICES)
 @virtual_time
-async def test_only_a_known_rejection_of_the_first_request_stops_a_service(reason: str, is_retried: bool) -> None:
+async def test_service_in_the_background_recovers_from_a_rejected_start(
+    kind: str, reason: str, is_known: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     store = Faults(MemoryStore())
     store.fail_next(1000, error=StoreRejected("the server's words", reason=reason))
-    elector, partitions, scheduler = Elector(store, "a"), Partitions(store, "a", count=1), Scheduler(store, "a")
-    scheduler.add(forever, 1)
-    async with elector.running(forever), partitions.running(forever), scheduler.running():
-        await asyncio.sleep(3)
-        assert all("the server's words" in each.health().problems[0] for each in (elector, partitions, scheduler))
+    async with running(SERVICES[kind](store)) as service:
+        await asyncio.sleep(60)
+        assert "the server's words" in service.health().problems[0]
+        assert service.health().live is not is_known
         store.heal()
         await asyncio.sleep(30)
-        assert [each.health().leading for each in (elector, partitions, scheduler)] == [is_retried] * 3
+        assert service.health() == Health(live=True, ready=True, leading=True, running=True, problems=())
+    assert [record.levelname for record in caplog.records].count("ERROR") == is_known
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_rejected_start_is_retried_only_at_the_longest_backoff(kind: str) -> None:
+    class Polling(Faults):
+        def watch_record(self, name: str, hint: Hint) -> AbstractContextManager[None]:
+            hints.append(hint)
+            return nullcontext()
+
+    hints, seen, store = list[Hint](), list[Event](), Polling(MemoryStore())
+    store.fail_next(1000, error=StoreRejected("wrong password"))
+    async with running(SERVICES[kind](store, listeners=[seen.append])):
+        for _ in range(19):
+            await asyncio.sleep(1)
+            for hint in hints:
+                hint(0)
+    assert sum(isinstance(event, RequestFailed) for event in seen) == 4
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_service_in_the_foreground_raises_a_rejected_start(kind: str) -> None:
+    store = Faults(MemoryStore())
+    store.fail_next(1000, error=StoreRejected("wrong password"))
+    service = SERVICES[kind](store)
+    with pytest.raises(StoreRejected):
+        await (service.run() if isinstance(service, Scheduler) else service.run(forever))
+
+
+async def test_elector_that_starts_before_its_redis_user_exists_is_elected(own_server: Server) -> None:
+    async with Elector(own_server.client(username="app", password="secret"), "a", ttl=2).running(forever) as elector:
+        await eventually(lambda: not elector.health().live, 30)
+        own_server.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all")
+        await eventually(lambda: elector.is_leader, 30)
+        assert elector.health().live

@@ -9,11 +9,12 @@ from aioelect._core import timing
 from aioelect._core.event_log import log_throttled
 from aioelect._core.settings import Settings
 from aioelect._util import clock
+from aioelect._util.log import logger
 from aioelect.errors import UNKNOWN, StoreError, StoreRejected, StoreUnavailable
 from aioelect.events import RequestFailed, RequestType
 
 T = TypeVar("T")
-RetryRejected = Literal["never", "after a success", "always"]
+RetryRejected = Literal["never", "after a success", "slowly at first", "always"]
 
 
 async def try_twice(read: Callable[[], Awaitable[T]]) -> T:
@@ -30,8 +31,11 @@ class Backoff:
     Args:
         retry_rejected: when `StoreRejected` is retried. It usually means a wrong configuration. But once a request of a
             long-running caller has succeeded, the cause is a change on the server that may be reverted. Such a
-            caller also retries an unknown rejection from the start, because that may be a temporary limit.
+            caller also retries an unknown rejection from the start, because that may be a temporary limit. A
+            service in the background has no caller to raise to, so it retries "slowly at first": until its first
+            success, a known rejection is kept in `rejection`, and is retried after the longest backoff.
         give_up_after: the seconds of consecutive failures after which no error is retried.
+        on_rejection: called when `rejection` has been set.
     """
 
     def __init__(
@@ -41,7 +45,9 @@ class Backoff:
         *,
         retry_rejected: RetryRejected = "never",
         give_up_after: float = math.inf,
+        on_rejection: Callable[[], None] = lambda: None,
     ) -> None:
+        self.rejection: StoreRejected | None = None
         self.error: StoreError | None = None  # the error of the last request
         self.failures = 0  # consecutive failures
         self.failing_since = math.inf
@@ -49,6 +55,7 @@ class Backoff:
         self._request = request
         self._retry_rejected = retry_rejected
         self._give_up_after = give_up_after
+        self._on_rejection = on_rejection
 
     @property
     def gives_up_at(self) -> float:
@@ -60,8 +67,8 @@ class Backoff:
         if self.error:
             settings = self._settings
             log_throttled(settings.traffic, "recovered", logging.INFO, "%s: the store has recovered", settings.name)
-        self.error, self.failures, self.failing_since = None, 0, math.inf
-        if self._retry_rejected == "after a success":
+        self.error, self.rejection, self.failures, self.failing_since = None, None, 0, math.inf
+        if self._retry_rejected != "never":
             self._retry_rejected = "always"
 
     def failed(self, error: StoreError) -> float:
@@ -77,9 +84,19 @@ class Backoff:
         time_left = self.gives_up_at - clock.now()
         if time_left <= 0:
             raise error
+        if isinstance(error, StoreRejected) and error.reason != UNKNOWN and self._retry_rejected == "slowly at first":
+            self._report_rejection(error)
+            return min(timing.longest_backoff(settings.ttl), time_left)
         return min(timing.backoff(settings.ttl, self.failures), time_left)
 
     def _retries(self, rejection: StoreRejected) -> bool:
         if self._retry_rejected == "after a success":
             return rejection.reason == UNKNOWN
-        return self._retry_rejected == "always"
+        return self._retry_rejected != "never"
+
+    def _report_rejection(self, rejection: StoreRejected) -> None:
+        if self.rejection is None:
+            message = "%s: this instance can't start its work, and keeps retrying, because the store rejects it: %s"
+            logger.error(message, self._settings.name, rejection)
+        self.rejection = rejection
+        self._on_rejection()

@@ -24,6 +24,7 @@ from aioelect._core.store import Claim, Granted, Locking
 from aioelect._core.work import Work, thread_is_cancelled
 from aioelect._term import Term, check_loop
 from aioelect._util import clock
+from aioelect._util.log import logger
 from aioelect._util.tasks import Signal, current_task, has_failed, spawn, wait_fully
 from aioelect.errors import LeaseLost, LossReason, NotHeld, StoreError, UsageError
 
@@ -90,6 +91,7 @@ class LockTerm:
         self.block_scope: nesting.Scope | None = None
         self._overran = False
         self._abandoned = False
+        self._has_hung = False
         self._in_store = InStore.HELD
         self._observers: list[Callable[[], object]] = []
         self._settings = settings
@@ -276,6 +278,17 @@ class LockTerm:
         # Let a pending cancellation arrive here, so that it doesn't interrupt the caller's cleanup code.
         await asyncio.sleep(0)
         return self.stopping
+
+    def warn_of_hung_iteration(self, seconds: float) -> None:
+        """Report the first iteration of `Term.every()` that takes too long. An ending term has its own reports."""
+        if self.state is State.HELD and not self._has_hung:
+            self._has_hung = True
+            logger.warning(
+                "%s: an iteration of term.every() has been running for %g s, and no other instance can take over while "
+                "it hangs: limit its I/O with asyncio.timeout(), and run blocking code with term.to_thread()",
+                self.name,
+                seconds,
+            )
 
     # The end
 

@@ -37,7 +37,8 @@ class Poller:
 
         A store that polls makes its watchers take turns. Pollers are few, so they don't wait for hundreds of jobs.
         """
-        self.wake(min(within, _MAX_HINT_DELAY))
+        if not self.backoff.rejection:  # the store's watchers are rejected too, so they poll, and have no news
+            self.wake(min(within, _MAX_HINT_DELAY))
 
     def stop(self) -> None:
         """Make `run()` return, and cancel the call that is in progress, if any."""

@@ -7,13 +7,13 @@ from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
-from aioelect._core.backoff import Backoff
+from aioelect._core.backoff import Backoff, RetryRejected
 from aioelect._core.lifecycle import LockTerm
 from aioelect._core.poller import Poller
 from aioelect._core.records import Records
 from aioelect._core.settings import Settings
 from aioelect._util.tasks import join, spawn, wait_fully
-from aioelect.errors import StoreError
+from aioelect.errors import StoreError, StoreRejected
 from aioelect.scheduler._index import Index
 from aioelect.scheduler._job import Job, Middleware
 from aioelect.scheduler._peers import Peers
@@ -39,10 +39,17 @@ class Instance:
 
     Args:
         jobs: the scheduler's jobs. Call `put()` or `remove()` whenever this mapping changes.
+        retry_rejected: as for `Backoff`. It applies to the requests that join the group.
     """
 
     def __init__(
-        self, settings: Settings, jobs: Mapping[str, Job], concurrency: int, state: object, middleware: list[Middleware]
+        self,
+        settings: Settings,
+        jobs: Mapping[str, Job],
+        concurrency: int,
+        state: object,
+        middleware: list[Middleware],
+        retry_rejected: RetryRejected,
     ) -> None:
         self._settings = settings
         self._records = Records(settings, "Scheduler")
@@ -54,7 +61,9 @@ class Instance:
         pollers = [Poller(Backoff(settings, "record", retry_rejected="always")) for _ in range(count)]
         self._indexer, self._sweeper, *self._readers = pollers
         self._read_all = False
-        self._peers = Peers(settings, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies)
+        self._peers = Peers(
+            settings, retry_rejected=retry_rejected, on_members=self._sweeper.wake, on_vacancies=self._on_vacancies
+        )
         retries = asyncio.Semaphore(min(_RETRIERS, math.ceil(concurrency / 2)))
         self._shared = Shared(self._peers, asyncio.Semaphore(concurrency), retries, state, middleware)
 
@@ -80,6 +89,10 @@ class Instance:
         errors = (worker.error for worker in self._workers.copy().values())
         return self._peers.membership.error or next(filter(None, errors), None)
 
+    def rejection(self) -> StoreRejected | None:
+        """Return the known rejection that keeps this instance from joining the group, if any."""
+        return self._peers.membership.rejection
+
     def index_error(self) -> StoreError | None:
         """Return the error that keeps our jobs out of the store's list of jobs, if any."""
         return self._indexer.backoff.error
@@ -99,7 +112,7 @@ class Instance:
         self.drain()
 
     async def run(self) -> None:
-        """Run the jobs until `drain()` or `abort()`. Raise `StoreRejected` if the first request fails permanently."""
+        """Run the jobs until `drain()` or `abort()`. Raise a `StoreRejected` that is not to be retried."""
         if self._peers.has_left:
             return
         membership, tasks = spawn(self._peers.membership.run()), self._shared.tasks

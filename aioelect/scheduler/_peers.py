@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Callable, Collection, Iterable
 
+from aioelect._core.backoff import RetryRejected
 from aioelect._core.settings import Settings
 from aioelect._group.membership import Membership
 from aioelect._group.roster import Roster
@@ -20,6 +21,7 @@ class Peers:
     """Tracks which instances of the scheduler are alive, and notifies them when this instance gives up a job.
 
     Args:
+        retry_rejected: as for `Backoff`.
         on_members: called when a member has joined or left, or when its rank has changed because its probation as a new
             member has ended or restarted.
         on_vacancies: called with the names of the jobs that members have given up. It is called with None if the names
@@ -30,10 +32,17 @@ class Peers:
         self,
         settings: Settings,
         *,
+        retry_rejected: RetryRejected,
         on_members: Callable[[], None],
         on_vacancies: Callable[[Collection[str] | None], None],
     ) -> None:
-        self.membership = Membership(settings, group_name(settings.name), amend=self._amend, on_roster=self._follow)
+        self.membership = Membership(
+            settings,
+            group_name(settings.name),
+            amend=self._amend,
+            on_roster=self._follow,
+            retry_rejected=retry_rejected,
+        )
         self.me = self.membership.key
         self.roster = Roster()
         self.has_left = False

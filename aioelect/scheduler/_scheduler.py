@@ -142,12 +142,12 @@ class Scheduler(JobControl, Service):
         Raises:
             StoreRejected: the first request failed permanently, for example because of bad credentials.
         """
-        instance = self._new_instance()
+        instance = self._new_instance(retry_rejected="after a success")
         await self._run(instance, instance.run)
 
     async def __aenter__(self) -> Self:
         """Start the jobs in the background. `async with scheduler` is the same as `async with scheduler.running()`."""
-        instance = self._new_instance()
+        instance = self._new_instance(retry_rejected="slowly at first")
         self._start(instance, instance.run)
         return self
 
@@ -163,7 +163,7 @@ class Scheduler(JobControl, Service):
 
         Entering the block doesn't wait for the store. On exit, the running jobs have `shutdown_timeout` to finish, and
         are then cancelled and awaited. If the block itself is cancelled, there is no grace period. If the store rejects
-        the first request, your application continues without its jobs. The log and `health()` report the reason.
+        this instance from the start, that is logged and retried, as with `Elector.running()`.
         """
         async with self:
             yield self
