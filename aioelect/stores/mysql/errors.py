@@ -12,7 +12,7 @@ from aioelect.errors import StoreError, StoreRejected, StoreUnavailable
 _READ_ONLY = {1231, 1290, 1792, 1836}  # `sql.BEGIN_BATCH` causes the first
 _REASONS = {
     **dict.fromkeys([1021, 1040, 1114, 1203, 1226], "full"),  # disk, connections
-    **dict.fromkeys([1205, 1213], "locked"),  # a locked row, a deadlock
+    **dict.fromkeys([1205, 1213, 3572], "locked"),  # a locked row, a deadlock, a locked row with NOWAIT
     1146: "no table",
 }
 _GRANT = "permission", "have an administrator run `store.ddl` and the grants in docs/stores/mysql.md"
