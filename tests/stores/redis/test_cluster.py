@@ -5,9 +5,11 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.metadata import version
+from itertools import count
 
 import pytest
 from redis.asyncio import RedisCluster
+from redis.crc import key_slot
 
 from aioelect import (
     FencedLock,
@@ -19,7 +21,7 @@ from aioelect.stores import RedisStore
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim, subscribed, take
 from support.servers import Server
-from support.topologies import Cluster
+from support.topologies import NEVER, Cluster
 from support.wait import eventually
 
 
@@ -94,6 +96,34 @@ async def test_lock_is_renewed_on_the_new_master_after_a_failover(
         return False
 
     await eventually(renewed, 40)
+
+
+async def test_first_retry_after_a_failover_reaches_the_new_master(cluster: Cluster) -> None:
+    old, *others = cluster.masters
+    name = cluster.key_on(old, "%d")
+    store = RedisStore(cluster.client())
+    await cycle(store, name)
+    cluster.fail_over_after(NEVER)
+    old.kill()
+    with pytest.raises(StoreUnavailable):
+        await take(store, name)
+    await asyncio.sleep(1)  # meanwhile, the store fetches a slot map that still has the old master
+    cluster.replica.call("CLUSTER", "FAILOVER", "TAKEOVER")
+    await eventually(lambda: all(min(node.call("CLUSTER", "SLOTS"))[2][1] == cluster.replica.port for node in others))
+    await asyncio.sleep(0.5)  # the rest of the caller's backoff
+    await cycle(store, name)
+
+
+async def test_slots_at_the_ends_of_ranges_need_no_redirection(cluster: Cluster) -> None:
+    first, second, _ = cluster.masters
+    for node in cluster.masters:  # this splits the range of the first master
+        node.call("CLUSTER", "SETSLOT", 100, "NODE", second.call("CLUSTER", "MYID"))
+    second.call("CLUSTER", "BUMPEPOCH")
+    await eventually(lambda: all(len(node.call("CLUSTER", "SLOTS")) == 5 for node in cluster.nodes), TIMEOUT)
+    store = RedisStore(cluster.client())
+    for slot in (end for start, stop, *_ in first.call("CLUSTER", "SLOTS") for end in (start, stop)):
+        await cycle(store, next(name for name in map(str, count()) if key_slot(name.encode()) == slot))
+    assert not any("errorstat_MOVED" in node.info("errorstats") for node in cluster.nodes)
 
 
 async def test_subscription_leaves_a_frozen_master(
