@@ -108,19 +108,23 @@ async def test_requests_for_one_name_keep_their_order(url: str) -> None:
 
 @pytest.mark.parametrize("releasing", [False, True], ids=["acquisitions", "releases"])
 async def test_waiting_for_a_locked_row_keeps_no_other_row_locked(url: str, releasing: bool) -> None:
+    async def succeeds(claim: Claim) -> bool:
+        if releasing:
+            return await store.release(claim, timeout=TIMEOUT)
+        return isinstance(await store.acquire(claim, queue=False, timeout=TIMEOUT), Granted)
+
     store, claims = MysqlStore(url), list(map(new_claim, "abc"))
     await acquire(store, claims)
     waits = "SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'"
     with connect(url) as other, other.cursor() as cursor:
         other.begin()
         cursor.execute("SELECT * FROM aioelect_locks WHERE name = 'b' FOR UPDATE")
-        a, b, c = (asyncio.create_task((release if releasing else acquire)(store, [claim])) for claim in claims)
+        a, b, c = (asyncio.create_task(succeeds(claim)) for claim in claims)
         await eventually(lambda: b.done() or execute(url, waits)[0][1] != "0", TIMEOUT)
         assert execute(url, "SELECT name FROM aioelect_locks WHERE name = 'a' FOR UPDATE NOWAIT")
         with pytest.raises(StoreUnavailable) as caught:
             await b
-        assert caught.value.reason == "locked"
-        assert all(answer is True or isinstance(answer, Granted) for answer in [*await a, *await c])
+        assert caught.value.reason == "locked" and await a and await c
 
 
 async def test_locked_row_of_another_lock_does_not_prevent_merging(proxied: str, url: str, proxy: Proxy) -> None:
