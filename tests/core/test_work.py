@@ -9,7 +9,7 @@ from contextvars import ContextVar
 import pytest
 
 from aioelect import ConfigurationError, Elector, FencedLock, LeaseLost, NotHeld, Term, UsageError
-from aioelect.testing import Faults, MemoryStore, virtual_time
+from aioelect.testing import Faults, MemoryStore, suspend, virtual_time
 from support.virtual import forever, is_held, stopwatch
 from support.wait import eventually
 
@@ -148,6 +148,19 @@ async def test_resigned_leader_releases_the_lock_as_soon_as_its_block_ends(fault
         term.resign()
         await asyncio.sleep(1)
     assert elapsed() == 1
+
+
+@virtual_time
+async def test_task_does_not_start_after_a_suspend_past_the_deadline(lock: FencedLock) -> None:
+    started, term = asyncio.Event(), await lock.acquire()
+
+    async def work() -> None:
+        started.set()
+
+    term.start_soon(work)
+    suspend(11)
+    await asyncio.sleep(1)
+    assert not started.is_set()
 
 
 # Errors
