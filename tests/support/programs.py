@@ -30,6 +30,7 @@ CONDA_FORGE = {
     "python-3.12": ["python=3.12"],
     "python-3.13": ["python=3.13"],
     "python-3.14": ["python=3.14"],
+    "python-3.15": ["python=3.15"],
 }
 DEBIAN = [
     "hey",
