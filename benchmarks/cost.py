@@ -20,7 +20,6 @@ def counts(_quick: bool) -> Rows:
 
     The table shows the Python bytecodes and the event loop iterations that it takes to create, acquire and release an
     uncontended lock. Unlike timings, these counts hardly depend on the machine, but they differ between Pythons.
-    Target: no more of either than redis-py.
     """
     yield "library", "bytecodes", "event loop iterations"
     with Server() as server:
@@ -40,7 +39,7 @@ def idle(quick: bool) -> Rows:
     """An idle waiter.
 
     The table shows how many commands a waiter sends while another client holds the lock. They are counted for two ttls
-    of 5 s each. Target: about one command per ttl.
+    of 5 s each.
     """
     ttl, seconds = (5, 0.5) if quick else (5, 10)
     with ExitStack() as stack:
@@ -74,7 +73,7 @@ def held(quick: bool) -> Rows:
     """Many held locks.
 
     One process holds 10,000 locks for 20 s, with a ttl of 15 s. The memory per lock includes the task that holds the
-    lock. Target: no lost locks, 6 KiB per lock, and at most 25% of a core.
+    lock.
     """
     count, seconds = (100, 0.5) if quick else (10_000, 20)
     with Server() as server:
@@ -114,7 +113,7 @@ def growth(quick: bool) -> Rows:
     """Growth.
 
     All tasks start at the same time, and each task acquires and releases one lock. The table shows the total time
-    divided by the number of tasks. Target: this time does not grow with the number of tasks.
+    divided by the number of tasks.
     """
     sizes = [10, 100] if quick else [10, 100, 1000, 10_000]
     yield "library", "names", *(f"{size:,} tasks" for size in sizes)

@@ -96,8 +96,7 @@ def deploy(quick: bool) -> Rows:
 
     This case uses the same simulation as the fleet. Each job runs for 0.1 s every 4 s. The instances are replaced one
     at a time: a new instance starts, and 1 s later an old instance is shut down gracefully. "Extra requests" are the
-    requests beyond what the same runs cost in the steady state, counted until one ttl after the deploy. Target: fewer
-    than 15 requests per run before the deploy.
+    requests beyond what the same runs cost in the steady state, counted until one ttl after the deploy.
     """
     yield "instances", "jobs", "requests per run", "extra requests", "per replaced instance", "longest delay"
     counts, jobs = ([2], 5) if quick else ([50, 10, 3], _JOBS)

@@ -25,8 +25,7 @@ def hand_over(quick: bool) -> Rows:
     """Handover of a Kubernetes Lease.
 
     The time from the start of a release to the start of the waiter's block, measured 10 times. client-go is represented
-    by a kube-scheduler with default settings, and is timed only until it starts its successful attempt. Target: less
-    than 0.1 times the time of client-go.
+    by a kube-scheduler with default settings, and is timed only until it starts its successful attempt.
     """
     count, spread = (1, 0) if quick else (10, 6)
     with ApiServer() as server:

@@ -19,8 +19,7 @@ Connect = Callable[[], Connected]
 def hand_over(quick: bool) -> Rows:
     """Handover after a release.
 
-    The time from the end of one process's block to the start of another process's block, measured 20 times. Target:
-    less than 0.1 times the time of redis-py.
+    The time from the end of one process's block to the start of another process's block, measured 20 times.
     """
     yield "server", "library", "median", "longest", "relative to redis-py"
     with Server() as server, relay(server.port, 0.001) as far_port:

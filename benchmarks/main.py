@@ -55,7 +55,7 @@ PROGRAMS = {
 
 
 def main() -> None:
-    """Run the command line. A missed target doesn't change the exit code."""
+    """Run the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--quick", action="store_true", help="only check that the cases work")
@@ -93,7 +93,7 @@ def _introduction() -> str:
         ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in others) + ".\n",
         'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.',
         "In the tables that show locks/s and a relative figure, the libraries take turns in rounds of 0.8 s, and the",
-        "figures are medians of five rounds. A result within 10% of its target meets it.\n",
+        "figures are medians of five rounds.\n",
     ]
     if "grelmicro" not in LIBRARIES:
         lines.append("**grelmicro is left out: it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n")

@@ -24,7 +24,6 @@ def overload(quick: bool) -> Rows:
     While one lock is held, a burst of tasks starts at the same time. Each task acquires and releases its own lock, with
     a ttl of 15 s. Any exception counts as a failure, for example when a lock expires before its release. The other
     libraries don't renew locks, so their held lock has a ttl that outlasts the burst. Each burst is measured once.
-    Target: no failures, and the held lock is not lost.
     """
     sizes = [100, 500] if quick else [1000, 5000, 20_000, 50_000]
     rates: dict[str, list[float]] = {library: [] for library in CLOSEST}

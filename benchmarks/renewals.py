@@ -17,7 +17,7 @@ def renewals(quick: bool) -> Rows:
 
     One event loop acquires 256 locks with the default ttl, and holds them for 15 s while a proxy delays each reply.
     Renewals share a request if they are due together or wait for a connection. Without batches, a renewal would take
-    two requests on etcd 3.4 and one on Consul 1.7. Target: fewer than 0.5 requests per renewal, and no lost lock.
+    two requests on etcd 3.4 and one on Consul 1.7.
     """
     count, ttl, delays = (16, 2, [0.05]) if quick else (256, 15, [0.05, 1])
     yield "store", "delay", "requests per renewal", "connections opened", "locks lost"

@@ -21,8 +21,7 @@ _DAY = 86400
 def scheduler(quick: bool) -> Rows:
     """200 jobs on 3 instances.
 
-    The due times of the jobs are spread over 10 s, and then all instances are idle for 5 s. Target: 99% of the runs
-    start within 50 ms of their due time, and an idle instance uses less than 2% of a core.
+    The due times of the jobs are spread over 10 s, and then all instances are idle for 5 s.
     """
     jobs, start_up, idle = (10, 1, 0.2) if quick else (200, 1.5 * TTL, 5)
     first = time.time() + start_up  # after the rebalancing at the end of the instances' probation

@@ -59,8 +59,7 @@ _ONE_TASK = _Load(1, 1, one_name=False)
 def alone(quick: bool) -> Rows:
     """One task.
 
-    A single task repeatedly acquires and releases an uncontended lock. Target: 0.95 times the throughput of redis-py,
-    with the server 1 ms away.
+    A single task repeatedly acquires and releases an uncontended lock.
     """
     return _on_redis(_ONE_TASK, quick)
 
@@ -68,8 +67,7 @@ def alone(quick: bool) -> Rows:
 def crowd(quick: bool) -> Rows:
     """1,000 tasks and names.
 
-    Each task repeatedly acquires and releases its own lock. Target: 1.25 times the throughput of redis-py, with the
-    server 1 ms away.
+    Each task repeatedly acquires and releases its own lock.
     """
     return _on_redis(_Load(1, 100 if quick else 1000, one_name=False), quick)
 
@@ -77,8 +75,7 @@ def crowd(quick: bool) -> Rows:
 def tasks(quick: bool) -> Rows:
     """20 tasks, one name.
 
-    The tasks compete for one lock, and hold it for 1 ms at a time. Target: 1.35 times the throughput of redis-py, with
-    the server 1 ms away.
+    The tasks compete for one lock, and hold it for 1 ms at a time.
     """
     return _on_redis(_Load(1, 2 if quick else 20, one_name=True), quick)
 
@@ -86,8 +83,7 @@ def tasks(quick: bool) -> Rows:
 def processes(quick: bool) -> Rows:
     """4 processes, one name.
 
-    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time. Target: 1.05 times the
-    throughput of redis-py with the server 1 ms away, and no wait longer than 200 ms.
+    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time.
     """
     return _on_redis(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
 
@@ -124,8 +120,7 @@ def postgres(quick: bool) -> Rows:
     """PostgreSQL.
 
     Each task repeatedly acquires and releases its own lock. The lease table is one INSERT and one DELETE through an
-    asyncpg pool of ten connections, without timeouts, renewal or tokens. The server has `fsync` on. Target: 0.8 times
-    the throughput of the lease table with one task, and 1.0 times with 100 tasks, with the server 1 ms away.
+    asyncpg pool of ten connections, without timeouts, renewal or tokens. The server has `fsync` on.
     """
     with Postgres(fsync="on") as server:
         yield from _on_database(server, POSTGRES_LIBRARIES, quick)
