@@ -19,7 +19,8 @@ def counts(_quick: bool) -> Rows:
     """The work for one lock.
 
     The table shows the Python bytecodes and the event loop iterations that it takes to create, acquire and release an
-    uncontended lock. Unlike timings, these counts hardly depend on the machine, but they differ between Pythons.
+    uncontended lock. Unlike timings, these counts hardly depend on the machine, but they differ between Pythons. They
+    are not a measure of CPU time, because they leave out all work that is done in C or in the kernel.
     """
     yield "library", "bytecodes", "event loop iterations"
     with Server() as server:

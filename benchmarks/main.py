@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from benchmarks import cost, fleet, kubernetes, latency, overload, renewals, scheduler, service, throughput
+from benchmarks import cost, fleet, kubernetes, latency, overload, renewals, rounds, scheduler, service, throughput
 from benchmarks.harness import Chart, Rows
 from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
@@ -91,9 +91,8 @@ def _introduction() -> str:
     lines = [
         "# Benchmarks\n",
         ", ".join(f"{name} {version('redis' if name == 'redis-py' else name)}" for name in others) + ".\n",
-        'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.',
-        "In the tables that show locks/s and a relative figure, the libraries take turns in rounds of 0.8 s, and the",
-        "figures are medians of five rounds.\n",
+        'The server runs on the loopback interface. "1 ms away" means that a relay delays each request by 1 ms.\n',
+        rounds.METHOD,
     ]
     if "grelmicro" not in LIBRARIES:
         lines.append("**grelmicro is left out: it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n")

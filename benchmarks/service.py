@@ -16,6 +16,7 @@ from typing import NamedTuple
 import uvicorn
 from fastapi import FastAPI
 
+from benchmarks import rounds
 from benchmarks.harness import Rows, in_background, ms
 from benchmarks.libraries import HOST, SERVICE_LIBRARIES, TTL
 from support.programs import find_program
@@ -38,21 +39,21 @@ def service(quick: bool) -> Rows:
 
     FastAPI runs on two uvicorn workers, with asyncio and h11. Each request picks a name at random, and holds its lock
     for 5 ms. The load generator `hey` keeps 64 connections busy, and shares the machine with the workers and the Redis
-    server. Tuned, redis-py polls with `sleep=0.005` instead of 0.1. The libraries take turns, and the figures are
-    medians of five rounds of 5 s. CPU times are per request.
+    server. Tuned, redis-py polls with `sleep=0.005` instead of 0.1. A million names are measured in 21 rounds of 1 s.
+    With fewer names, a request can wait for over a second, so there are five rounds of 5 s. The p99 and the CPU times
+    per request are medians of the rounds.
     """
-    speed = "requests/s", "slowest and fastest round", "relative to redis-py", "p99"
-    yield "names", "library", *speed, "CPU of the Redis server", "CPU of the workers"
-    for names in [50] if quick else [1_000_000, 50, 5]:
-        rounds: dict[str, list[_Round]] = {library: [] for library in SERVICE_LIBRARIES}
-        for library in [*rounds] * (1 if quick else 5):
-            rounds[library].append(_measure(library, names, _FEW_REQUESTS if quick else "-z=5s"))
-        for library, own in rounds.items():
-            rates, p99s, *cpu_times = zip(*own, strict=True)
-            ratio = median(a.rate / b.rate for a, b in zip(own, rounds["redis-py"], strict=True))
-            spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
+    cpu_headings = "CPU of the Redis server", "CPU of the workers"
+    yield "names", "library", *rounds.header("requests/s", "redis-py"), "p99", *cpu_headings
+    plans = [(1000, 1, _FEW_REQUESTS)] if quick else [(1_000_000, 21, "-z=1s"), (50, 5, "-z=5s"), (5, 5, "-z=5s")]
+    for names, count, limit in plans:
+        measures = {library: partial(_measure, library, names, limit) for library in SERVICE_LIBRARIES}
+        results = rounds.take_turns(rounds.with_control(measures, "redis-py"), count)
+        speeds = rounds.compare({library: [one.rate for one in own] for library, own in results.items()}, "redis-py")
+        for library, own in results.items():
+            _, p99s, *cpu_times = zip(*own, strict=True)
             cpu = [f"{1e6 * median(times):,.0f} µs" for times in cpu_times]
-            yield f"{names:,}", library, f"{median(rates):,.0f}", spread, f"{ratio:.2f}", ms(median(p99s)), *cpu
+            yield f"{names:,}", library, *speeds[library], ms(median(p99s)), *cpu
 
 
 def _measure(library: str, names: int, limit: str) -> _Round:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import redis
 
-from benchmarks import charts
+from benchmarks import charts, rounds
 from benchmarks.harness import Rows, in_fresh_process, in_processes, ms, percentile, relay
 from benchmarks.libraries import (
     BLOCKING_LIBRARIES,
@@ -51,61 +51,71 @@ class _Slice(NamedTuple):
 
 _Measure = Callable[[_Plan], _Slice]  # runs one round of one library
 
-_FULL = _Plan(5, 0.4, 0.8)
-_QUICK = _Plan(1, 0.0, 0.1)
+# Short rounds limit the effect of drift in the machine's speed. With more tasks, each lock takes longer, and so must a
+# round.
+_SHORT = _Plan(15, 0.1, 0.2)
+_DATABASE = _Plan(11, 0.1, 0.3)
+_CROWD = _Plan(9, 0.1, 0.5)
+_CONTENDED = _Plan(5, 0.4, 0.8)
+_QUICK = _Plan(1, 0.0, 0.02)
 _ONE_TASK = _Load(1, 1, one_name=False)
 
 
 def alone(quick: bool) -> Rows:
     """One task.
 
-    A single task repeatedly acquires and releases an uncontended lock.
+    A single task repeatedly acquires and releases an uncontended lock, in 15 rounds of 0.2 s.
     """
-    return _on_redis(_ONE_TASK, quick)
+    return _on_redis(_ONE_TASK, _QUICK if quick else _SHORT)
 
 
 def crowd(quick: bool) -> Rows:
     """1,000 tasks and names.
 
-    Each task repeatedly acquires and releases its own lock.
+    Each task repeatedly acquires and releases its own lock, in nine rounds of 0.5 s.
     """
-    return _on_redis(_Load(1, 100 if quick else 1000, one_name=False), quick)
+    return _on_redis(_Load(1, 60 if quick else 1000, one_name=False), _QUICK if quick else _CROWD)
 
 
 def tasks(quick: bool) -> Rows:
     """20 tasks, one name.
 
-    The tasks compete for one lock, and hold it for 1 ms at a time.
+    The tasks compete for one lock, and hold it for 1 ms at a time, in five rounds of 0.8 s.
     """
-    return _on_redis(_Load(1, 2 if quick else 20, one_name=True), quick)
+    return _on_redis(_Load(1, 2 if quick else 20, one_name=True), _QUICK if quick else _CONTENDED)
 
 
 def processes(quick: bool) -> Rows:
     """4 processes, one name.
 
-    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time.
+    Each process has 5 tasks, which compete for one lock and hold it for 1 ms at a time, in five rounds of 0.8 s.
     """
-    return _on_redis(_Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True), quick)
+    load = _Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True)
+    return _on_redis(load, _QUICK if quick else _CONTENDED)
 
 
 def blocking(quick: bool) -> Rows:
     """Synchronous code.
 
-    A single thread repeatedly acquires and releases an uncontended lock in a `with` statement. `aioelect.blocking`
-    passes each request to a background thread, which also renews the lock. redis-py's synchronous Lock does neither.
+    A single thread repeatedly acquires and releases an uncontended lock in a `with` statement, in 15 rounds of 0.2 s.
+    `aioelect.blocking` passes each request to a background thread, which also renews the lock. redis-py's synchronous
+    Lock does neither. The extra time is the median difference from redis-py in the time for one lock.
     """
-    yield _header("redis-py")
+    yield *_header("redis-py"), "extra time per lock"
     with Server() as server, relay(server.port, 0.001) as far_port:
         for place, port in ("1 ms away", far_port), ("loopback", server.port):
             measures = {library: partial(_measure_blocking, library, port) for library in BLOCKING_LIBRARIES}
-            yield from _compare(place, measures, "redis-py", quick)
+            slices = _run(measures, "redis-py", _QUICK if quick else _SHORT)
+            for row, own in zip(_rows(place, slices, "redis-py"), slices.values(), strict=True):
+                extra = median(1 / a.rate - 1 / b.rate for a, b in zip(own, slices["redis-py"], strict=True))
+                yield *row, f"{1000 * extra:z.2f} ms"
 
 
 def sqlite(quick: bool) -> Rows:
     """SQLite.
 
-    A single task repeatedly acquires and releases an uncontended lock. filelock's `AsyncFileLock` uses a lock of the
-    operating system, which has no ttl and no fencing token.
+    A single task repeatedly acquires and releases an uncontended lock, in 15 rounds of 0.2 s. filelock's
+    `AsyncFileLock` uses a lock of the operating system, which has no ttl and no fencing token.
     """
     yield _header("filelock")
     with TemporaryDirectory() as folder:
@@ -113,14 +123,15 @@ def sqlite(quick: bool) -> Rows:
             library: partial(_measure, partial(open_, Path(folder)), _ONE_TASK)
             for library, open_ in FILE_LIBRARIES.items()
         }
-        yield from _compare("a local file", measures, "filelock", quick)
+        yield from _rows("a local file", _run(measures, "filelock", _QUICK if quick else _SHORT), "filelock")
 
 
 def postgres(quick: bool) -> Rows:
     """PostgreSQL.
 
-    Each task repeatedly acquires and releases its own lock. The lease table is one INSERT and one DELETE through an
-    asyncpg pool of ten connections, without timeouts, renewal or tokens. The server has `fsync` on.
+    Each task repeatedly acquires and releases its own lock, in 11 rounds of 0.3 s. The lease table is one INSERT and
+    one DELETE through an asyncpg pool of ten connections, without timeouts, renewal or tokens. The server has `fsync`
+    on.
     """
     with Postgres(fsync="on") as server:
         yield from _on_database(server, POSTGRES_LIBRARIES, quick)
@@ -129,8 +140,9 @@ def postgres(quick: bool) -> Rows:
 def mysql(quick: bool) -> Rows:
     """MySQL.
 
-    Each task repeatedly acquires and releases its own lock. The lease table is one INSERT and one DELETE through an
-    asyncmy pool of ten connections. The server flushes its redo log and its binary log at each commit.
+    Each task repeatedly acquires and releases its own lock, in 11 rounds of 0.3 s. The lease table is one INSERT and
+    one DELETE through an asyncmy pool of ten connections. The server flushes its redo log and its binary log at each
+    commit.
     """
     with Mysql("mysql-8.0", innodb_flush_method="fsync", innodb_flush_log_at_trx_commit=1, sync_binlog=1) as server:
         yield from _on_database(server, MYSQL_LIBRARIES, quick)
@@ -144,9 +156,10 @@ def waits(quick: bool) -> Rows:
     round are completed and included.
     """
     load = _Load(2, 1, one_name=True) if quick else _Load(4, 5, one_name=True)
+    plan = _QUICK if quick else _CONTENDED._replace(seconds=2.0)
     with Server() as server, relay(server.port, 0.001) as port:
-        measures = {name: partial(_measure, partial(connect, name, port, load.tasks), load) for name in LIBRARIES}
-        slices = _take_turns(measures, _QUICK if quick else _FULL._replace(seconds=2.0))
+        measures = {name: partial(_measure, partial(connect, name, port, load.tasks), load, plan) for name in LIBRARIES}
+        slices = rounds.take_turns(measures, plan.rounds)
     times = {library: [wait for one in own for wait in one.waits] for library, own in slices.items()}
     yield "library", "locks", "median", "p90", "p99", "longest"
     for library, own in times.items():
@@ -154,47 +167,45 @@ def waits(quick: bool) -> Rows:
     yield in_fresh_process(partial(charts.waits, times))
 
 
-def _on_redis(load: _Load, quick: bool) -> Rows:
+def _on_redis(load: _Load, plan: _Plan) -> Rows:
     yield _header("redis-py")
     with Server() as server, relay(server.port, 0.001) as far_port:
         for place, port, names in ("1 ms away", far_port, [*LIBRARIES]), ("loopback", server.port, CLOSEST):
             measures = {name: partial(_measure, partial(connect, name, port, load.tasks), load) for name in names}
-            yield from _compare(place, measures, "redis-py", quick)
+            yield from _rows(place, _run(measures, "redis-py", plan), "redis-py")
 
 
 def _on_database(server: Postgres | Mysql, libraries: Mapping[str, Callable[[str], Connected]], quick: bool) -> Rows:
+    counts, plan = ([10], _QUICK) if quick else ([1, 100], _DATABASE)
     yield "tasks", *_header("lease table")
     with relay(server.port, 0.001) as far_port:
-        for count, (place, port) in product((1, 100), [("1 ms away", far_port), ("loopback", server.port)]):
+        for count, (place, port) in product(counts, [("1 ms away", far_port), ("loopback", server.port)]):
             url, load = server.url.replace(str(server.port), str(port)), _Load(1, count, one_name=False)
             measures = {name: partial(_measure, partial(open_, url), load) for name, open_ in libraries.items()}
-            for row in _compare(place, measures, "lease table", quick):
+            for row in _rows(place, _run(measures, "lease table", plan), "lease table"):
                 yield str(count), *row
 
 
-def _header(baseline: str) -> tuple[str, ...]:
-    return "server", "library", "locks/s", "slowest and fastest round", f"relative to {baseline}", "longest wait"
+def _run(measures: Mapping[str, _Measure], peer: str, plan: _Plan) -> dict[str, list[_Slice]]:
+    planned = {library: partial(measure, plan) for library, measure in measures.items()}
+    return rounds.take_turns(rounds.with_control(planned, peer), plan.rounds)
 
 
-def _compare(place: str, measures: Mapping[str, _Measure], baseline: str, quick: bool) -> Iterator[tuple[str, ...]]:
-    slices = _take_turns(measures, _QUICK if quick else _FULL)
+def _header(peer: str) -> tuple[str, ...]:
+    return "server", "library", *rounds.header("locks/s", peer), "longest wait"
+
+
+def _rows(place: str, slices: Mapping[str, list[_Slice]], peer: str) -> Iterator[tuple[str, ...]]:
+    speeds = rounds.compare({library: [one.rate for one in own] for library, own in slices.items()}, peer)
     for library, own in slices.items():
-        ratio = median(a.rate / max(b.rate, 1) for a, b in zip(own, slices[baseline], strict=True))
-        longest_wait = max(wait for one in own for wait in one.waits)
-        rates = [one.rate for one in own]
-        spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
-        yield place, library, f"{median(rates):,.0f}", spread, f"{ratio:.2f}", ms(longest_wait)
-
-
-def _take_turns(measures: Mapping[str, _Measure], plan: _Plan) -> dict[str, list[_Slice]]:
-    slices: dict[str, list[_Slice]] = {library: [] for library in measures}
-    for library in [*measures] * plan.rounds:
-        slices[library].append(measures[library](plan))
-    return slices
+        yield place, library, *speeds[library], ms(max(wait for one in own for wait in one.waits))
 
 
 def _measure(library: Callable[[], Connected], load: _Load, plan: _Plan) -> _Slice:
-    run = partial(_run_slice, library, load, time.monotonic() + plan.warm_up, plan.seconds)
+    if load.one_name:
+        run = partial(_run_contended_slice, library, load.tasks, time.monotonic() + plan.warm_up, plan.seconds)
+    else:
+        run = partial(_run_uncontended_slice, library, load.tasks, plan)
     parts = in_processes(*[run] * load.processes)
     return _Slice(sum(part.rate for part in parts), [wait for part in parts for wait in part.waits])
 
@@ -216,25 +227,43 @@ def _run_blocking_slice(library: str, port: int, plan: _Plan) -> _Slice:
         return repeat(plan.seconds)
 
 
-async def _run_slice(library: Callable[[], Connected], load: _Load, begin: float, seconds: float) -> _Slice:
-    count, end = 0.0, begin + seconds
-    times: list[float] = []
-
-    async def repeat(name: str) -> None:
-        nonlocal count
-        done_at = -math.inf  # each task acquires at least once, even if a busy machine starts it late
-        while done_at < end:
-            asked_at = time.monotonic()
+async def _run_uncontended_slice(library: Callable[[], Connected], tasks: int, plan: _Plan) -> _Slice:
+    async def repeat(name: str, end: float) -> list[float]:
+        times: list[float] = []
+        while (asked_at := time.monotonic()) < end or not times:
             async with lock(name, TTL):
-                if (now := time.monotonic()) >= begin:
-                    times.append(now - asked_at)
-                if load.one_name:
-                    await asyncio.sleep(0.001)
-            # Count the fraction of this cycle that falls within the measured period. 1,000 tasks advance in lockstep,
-            # so counting only whole cycles would round the result to thousands.
-            done_at = time.monotonic()
-            count += max(0.0, min(done_at, end) - max(asked_at, begin)) / (done_at - asked_at)
+                times.append(time.monotonic() - asked_at)
+        return times
+
+    async def run(seconds: float) -> _Slice:
+        # The clock runs until the last task has finished. Many locks are still in progress when the time is up, and
+        # any estimate of their share would distort a short round.
+        began = time.monotonic()
+        parts = await asyncio.gather(*(repeat(f"name:{n}", began + seconds) for n in range(tasks)))
+        return _Slice(sum(map(len, parts)) / (time.monotonic() - began), [wait for part in parts for wait in part])
 
     async with library() as lock:
-        await asyncio.gather(*(repeat("hot" if load.one_name else f"name:{n}") for n in range(load.tasks)))
+        if plan.warm_up:
+            await run(plan.warm_up)
+        return await run(plan.seconds)
+
+
+async def _run_contended_slice(library: Callable[[], Connected], tasks: int, begin: float, seconds: float) -> _Slice:
+    # Only a fixed period counts towards the rate, because afterwards the lock is often idle while the last tasks poll.
+    count, end = 0, begin + seconds
+    times: list[float] = []
+
+    async def repeat() -> None:
+        nonlocal count
+        entered_at = -math.inf  # each task acquires at least once, even if a busy machine starts it late
+        while entered_at < end:
+            asked_at = time.monotonic()
+            async with lock("hot", TTL):
+                if (entered_at := time.monotonic()) >= begin:
+                    times.append(entered_at - asked_at)
+                    count += entered_at < end
+                await asyncio.sleep(0.001)
+
+    async with library() as lock:
+        await asyncio.gather(*(repeat() for _ in range(tasks)))
     return _Slice(count / seconds, times)
