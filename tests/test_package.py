@@ -93,6 +93,23 @@ asyncio.run(Elector(MemoryStore(), "a", listeners=[note]).run(work))
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "[]\n"
 
 
+def test_no_script_is_read_in_the_event_loop(server: Server) -> None:
+    script = """
+import asyncio, sys
+from redis.asyncio import Redis
+from aioelect import FencedLock
+from aioelect.fencing import RedisGuard
+
+async def main():
+    sys.addaudithook(lambda event, args: event == "open" and str(args[0]).endswith(".lua") and print(args[0]))
+    async with Redis.from_url(sys.argv[1]) as redis, FencedLock(redis, "a", ttl=600) as term:
+        await RedisGuard(redis).set(term, "key", 1)
+
+asyncio.run(main())
+"""
+    assert not subprocess.check_output([sys.executable, "-c", script, server.url], text=True)
+
+
 @pytest.fixture
 def wheel(tmp_path: Path) -> Iterator[zipfile.ZipFile]:
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=ROOT, check=True)
