@@ -4,6 +4,7 @@ import asyncio
 import gc
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from types import TracebackType
 
 import pytest
 
@@ -173,8 +174,10 @@ class Subclass(Semaphore):
     async def __aenter__(self) -> Term:
         return await super().__aenter__()
 
-    async def __aexit__(self, *error: object) -> bool | None:
-        return await super().__aexit__(*error)
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return await super().__aexit__(exc_type, exc, traceback)
 
 
 class Wrapper:
@@ -184,8 +187,10 @@ class Wrapper:
     async def __aenter__(self) -> Term:
         return await self._block.__aenter__()
 
-    async def __aexit__(self, *error: object) -> bool | None:
-        return await self._block.__aexit__(*error)
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return await self._block.__aexit__(exc_type, exc, traceback)
 
 
 @asynccontextmanager

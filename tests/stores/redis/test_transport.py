@@ -2,7 +2,9 @@
 
 import asyncio
 import socket
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -155,3 +157,20 @@ async def test_connect_function_of_the_client_is_called(server: Server) -> None:
 def test_uncontended_lock_takes_four_iterations_of_the_event_loop(server: Server) -> None:
     client = server.client()
     assert count_iterations(lambda: FencedLock(client, "a", ttl=LONG)) == 4
+
+
+async def test_host_name_is_looked_up_while_the_default_executor_is_full(server: Server) -> None:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    finish = threading.Event()
+    busy = asyncio.get_running_loop().run_in_executor(None, finish.wait)
+    try:
+        await cycle(RedisStore(Redis(host="localhost", port=server.port)), "a")
+        assert not busy.done()
+    finally:
+        finish.set()
+
+
+async def test_next_address_of_a_host_is_tried(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, server.port)) for host in ("224.0.0.1", "127.0.0.1")]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    await cycle(RedisStore(Redis(host="redis.example", port=server.port)), "a")
