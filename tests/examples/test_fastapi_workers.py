@@ -8,16 +8,18 @@ import sys
 import httpx
 import pytest
 
+from support.commands import Shell
 from support.processes import running
 from support.servers import Server, free_port
 from support.wait import eventually
 
 
 async def test_workers_serialize_payments_and_hand_over_leadership(
-    server: Server, postgres: str, pytestconfig: pytest.Config
+    server: Server, postgres: str, shell: Shell, pytestconfig: pytest.Config
 ) -> None:
     port = free_port()
     env = {**os.environ, "REDIS_URL": server.url, "DATABASE_URL": postgres.replace("://", "+asyncpg://")}
+    assert await shell.example("fastapi_app.py", **env).exited() == 0
     command = f"-m uvicorn --app-dir examples fastapi_app:app --workers 2 --timeout-worker-healthcheck 60 --port {port}"
     with running([sys.executable, *command.split()], port=port, env=env, cwd=pytestconfig.rootpath):
         async with httpx.AsyncClient(

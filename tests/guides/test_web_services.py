@@ -1,0 +1,108 @@
+"""The routes and handlers of docs/guides/web-services.md do what the page says."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from hashlib import sha256
+from types import ModuleType
+
+import pytest
+import uvicorn
+from aiohttp.test_utils import TestClient, TestServer
+from fastapi import FastAPI
+from httpx import ASGITransport, AsyncClient
+
+from aioelect import FencedLock, Term
+from support.guides import load_block
+from support.postgres import execute
+from support.servers import Server, free_port
+from support.wait import eventually
+
+PAGE = "web-services.md"
+URL = "redis://localhost"
+
+
+@pytest.fixture
+async def accounts(server: Server, postgres: str) -> AsyncIterator[AsyncClient]:
+    """A client of the route that spends credits. Account 1 has 30 credits, and the key "right"."""
+    database = postgres.removeprefix("postgresql")
+    guide = load_block(PAGE, "spend", {URL: server.url, "://localhost/app": database, "name)]": "name, wait=40)]"})
+    async with guide.engine.begin() as connection:
+        await connection.run_sync(guide.Base.metadata.create_all)
+    execute(postgres, "INSERT INTO accounts VALUES (1, %s, 30)", sha256(b"right").hexdigest())
+    async with AsyncClient(transport=ASGITransport(guide.app), base_url="http://shop") as client:
+        yield client
+    await guide.engine.dispose()
+
+
+async def spend(client: AsyncClient, key: str, *, times: int) -> list[int]:
+    requests = (client.post("/accounts/1/spend", headers={"api-key": key}) for _ in range(times))
+    return sorted(response.status_code for response in await asyncio.gather(*requests))
+
+
+async def test_concurrent_requests_each_spend_a_credit(accounts: AsyncClient, postgres: str) -> None:
+    assert await spend(accounts, "right", times=10) == [200] * 10
+    assert execute(postgres, "SELECT credits FROM accounts") == [(20,)]
+
+
+async def test_more_requests_than_connections_do_not_starve_the_holder(accounts: AsyncClient) -> None:
+    assert await spend(accounts, "right", times=40) == [200] * 30 + [402] * 10
+
+
+async def test_bad_credentials_never_reach_the_lock(accounts: AsyncClient, server: Server) -> None:
+    assert await spend(accounts, "wrong", times=80) == [401] * 80
+    assert not server.call("KEYS", "*")
+    assert await spend(accounts, "right", times=1) == [200]
+    assert server.call("KEYS", "*")  # a lock leaves its token counter behind
+
+
+@asynccontextmanager
+async def serving(app: FastAPI) -> AsyncIterator[AsyncClient]:
+    """Run the app on a real uvicorn, which notices when a client disconnects."""
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off", ws="none"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        task = asyncio.create_task(server.serve([listener]))
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        try:
+            async with AsyncClient(base_url=url, timeout=60, trust_env=False) as client:
+                yield client
+        finally:
+            server.should_exit = True
+            await task
+
+
+@pytest.mark.parametrize(
+    "statement", ["while True: yield word", "yield word; await anyio.sleep_forever()"], ids=["sending", "waiting"]
+)
+async def test_stream_is_saved_under_its_lock_after_a_disconnect(statement: str, server: Server) -> None:
+    async def save_chat(term: Term) -> None:
+        await asyncio.sleep(0.01)
+        valid.append(term.is_valid)
+
+    valid: list[bool] = []
+    guide = load_block(PAGE, "chat", {URL: server.url, "yield word": statement})
+    vars(guide)["save_chat"] = save_chat
+    async with serving(guide.app) as client:
+        async with client.stream("POST", "/chats/7") as response:
+            async for _ in response.aiter_raw():
+                break
+        assert await eventually(lambda: valid, 30) == [True]
+        await eventually(lambda: not server.call("EXISTS", "aioelect:{chat:7}"), 30)
+
+
+async def pay(guide: ModuleType, *orders: str) -> list[int]:
+    guide.app.cleanup_ctx.clear()
+    async with TestClient(TestServer(guide.app)) as client:
+        return [(await client.post(f"/orders/{order}/pay")).status for order in orders]
+
+
+async def test_aiohttp_answers_409_only_for_a_locked_order(server: Server) -> None:
+    guide = load_block(PAGE, "lock_errors", {URL: server.url, "wait=5": "wait=0"})
+    async with FencedLock(server.url, "order:7"):
+        assert await pay(guide, "7", "07", "8", "9" * 300) == [409, 409, 200, 404]
+
+
+async def test_aiohttp_answers_503_if_the_store_is_down() -> None:
+    guide = load_block(PAGE, "lock_errors", {URL: f"redis://127.0.0.1:{free_port()}", "wait=5": "wait=0"})
+    assert await pay(guide, "7") == [503]
