@@ -83,7 +83,8 @@ async def campaign(identity: str) -> None:
                 # The work is cancelled as soon as the process wakes up. The shield stands for a write that can't be
                 # cancelled, because it runs in a thread or is already on the network.
                 await asyncio.shield(write_late(redis, term))
-            await write(redis, term)
+            async with asyncio.timeout(30):
+                await write(redis, term)
             done += 1
 
     try:

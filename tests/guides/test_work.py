@@ -1,0 +1,123 @@
+"""With the forms that the guides show, work that hangs starts again, and no work outlives its term."""
+
+import asyncio
+import os
+import sys
+import threading
+from functools import partial
+from pathlib import Path
+from subprocess import CalledProcessError
+from types import SimpleNamespace
+
+import pytest
+
+from aioelect import Elector, FencedLock
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.guides import load_block
+from support.virtual import forever
+from support.wait import eventually
+
+
+@virtual_time
+async def test_work_starts_again_after_an_iteration_has_hung() -> None:
+    async def send_outbox() -> None:
+        calls.append(1)
+        if len(calls) == 1:
+            await forever()
+
+    calls: list[int] = []
+    guide = load_block("elections.md", "send_outbox")
+    vars(guide)["send_outbox"] = send_outbox
+    async with Elector(MemoryStore(), "outbox").running(guide.work):
+        await asyncio.sleep(60)
+    assert len(calls) > 1
+
+
+async def test_thread_ends_before_a_cancelled_block_releases_its_lock() -> None:
+    def export_page(_: float) -> None:
+        pages.append(1)
+        may_continue.wait(30)
+
+    async def hold() -> None:
+        async with lock as term:
+            await guide.work(term)
+
+    pages: list[int] = []
+    may_continue, lock = threading.Event(), FencedLock(MemoryStore(), "export", ttl=600)
+    guide = load_block("locks.md", "export")
+    vars(guide)["time"] = SimpleNamespace(sleep=export_page)
+    holding = asyncio.create_task(hold())
+    await eventually(lambda: pages, 30)
+
+    holding.cancel()
+    await asyncio.wait([holding], timeout=0.05)
+    assert await lock.holder()
+    may_continue.set()
+    await asyncio.wait([holding])
+    assert pages == [1] and not await lock.holder()
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return "zombie" not in Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+async def test_cancellation_ends_a_program_and_its_children(tmp_path: Path) -> None:
+    pids = tmp_path / "pids"
+    pids.touch()
+    run_program = load_block("locks.md", "run_program").run_program
+    running = asyncio.create_task(run_program("sh", "-c", f"sleep 60 & echo $$ $! > {pids}; wait"))
+    program, child = map(int, (await eventually(pids.read_text, 30)).split())
+    assert is_running(child)
+
+    running.cancel()
+    await asyncio.wait([running])
+
+    with pytest.raises(ProcessLookupError):
+        os.kill(program, 0)
+    await eventually(lambda: not is_running(child), 30)
+
+
+async def test_failure_of_a_program_is_raised() -> None:
+    run_program = load_block("locks.md", "run_program").run_program
+    await run_program("true")
+    with pytest.raises(CalledProcessError):
+        await run_program("false")
+
+
+class Poller:
+    """Like aiogram's dispatcher, this leaves its own task running if `start_polling()` is cancelled."""
+
+    def __init__(self) -> None:
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def start_polling(self) -> None:
+        self.tasks.append(asyncio.create_task(forever()))
+        await asyncio.wait(self.tasks[-1:])
+
+    async def stop_polling(self) -> None:
+        if self.tasks[-1].done():
+            raise RuntimeError("polling is not started")
+        await asyncio.sleep(0.1)
+        self.tasks[-1].cancel()
+
+
+@pytest.mark.parametrize("end", ["resignation", "loss", "failure"])
+@virtual_time
+async def test_tasks_of_a_library_end_with_the_term_and_start_with_the_next(end: str) -> None:
+    store, poller = Faults(MemoryStore()), Poller()
+    async with Elector(store, "bot").running(partial(load_block("locks.md", "poll").poll, poller)) as elector:
+        term = await elector.wait_elected()
+        await asyncio.sleep(1)
+        if end == "resignation":
+            term.resign()
+        elif end == "loss":
+            await store.lose(term)
+        else:
+            poller.tasks[0].cancel()
+        await asyncio.sleep(30)
+        assert [task.done() for task in poller.tasks] == [True, False]
+    assert poller.tasks[1].done()
