@@ -64,7 +64,7 @@ def draw_election(axes: Axes, events: list[Event]) -> None:
     (sigterm,), (sigkill,), (deposed, stopped) = (find(events, text) for text in ("SIGTERM", "SIGKILL", "has stopped"))
     down, up = find(events, "the server is")
     end = events[-1].at
-    set_up(axes, "Leader election, with a ttl of 3 s", [first.process, second.process, third.process], end)
+    set_up(axes, "Leader election, with a ttl of 3 s", [*row_labels(first, second, third), "Redis"], end)
 
     for row, (elected, until) in enumerate([(first, deposed.at), (second, sigkill.at), (third, end)]):
         axes.plot([0, elected.at], [row, row], color=GREY, linestyle=":", linewidth=1.2)
@@ -72,7 +72,7 @@ def draw_election(axes: Axes, events: list[Event]) -> None:
     bar(axes, 0, again.at, stopped.at, "re-elected")
     axes.plot([again.at, again.at], [-0.36, 0.36], color="white", linewidth=1)
     axes.axvspan(down.at, up.at, color=RED, alpha=0.2, linewidth=0)
-    axes.text(up.at, 1.72, " Redis restarts empty: the followers stand back", va="center_baseline", color=RED)
+    mark(axes, 3, up.at, "X", RED, "restarts empty: the followers wait for the leader to stop")
     mark(axes, 0, sigterm.at, "o", GREY, f"SIGTERM: handover in {(second.at - sigterm.at) * 1000:.0f} ms")
     mark(axes, 1, sigkill.at, "X", RED, f"kill -9: takeover in {third.at - sigkill.at:.1f} s")
 
@@ -82,7 +82,7 @@ def draw_late_write(axes: Axes, events: list[Event]) -> None:
     first, second = find(events, "acquired the lock")
     (paused,), (resumed,) = find(events, "SIGSTOP"), find(events, "SIGCONT")
     (accepted,), (rejected,) = find(events, "qty = 95: 1 row"), find(events, "qty = 120: 0 rows")
-    set_up(axes, "A fenced lock, with a ttl of 0.3 s", [first.process, second.process], 1.45 * rejected.at)
+    set_up(axes, "A fenced lock, with a ttl of 0.3 s", row_labels(first, second), 1.45 * rejected.at)
 
     bar(axes, 0, first.at, paused.at, "holds the lock")
     bar(axes, 0, paused.at, resumed.at, "paused, and its lock expires", filled=False)
@@ -91,11 +91,16 @@ def draw_late_write(axes: Axes, events: list[Event]) -> None:
     mark(axes, 1, accepted.at, "o", TEAL, "acquires the lock with a higher token, and writes")
 
 
-def set_up(axes: Axes, title: str, processes: list[str], end: float) -> None:
-    """Give each process a row, on a time axis from 0 to `end` seconds."""
+def row_labels(*events: Event) -> list[str]:
+    """Return the label of each event's process."""
+    return [f"process {event.process}" for event in events]
+
+
+def set_up(axes: Axes, title: str, rows: list[str], end: float) -> None:
+    """Label the rows, on a time axis from 0 to `end` seconds."""
     axes.set_title(title, loc="left", fontsize=12, fontweight="bold")
-    axes.set(xlim=(0, end), ylim=(len(processes) - 0.4, -0.5))
-    axes.set_yticks(range(len(processes)), [f"process {process}" for process in processes])
+    axes.set(xlim=(0, end), ylim=(len(rows) - 0.4, -0.5))
+    axes.set_yticks(range(len(rows)), rows)
     axes.tick_params(axis="y", length=0)
     axes.tick_params(axis="x", labelsize=9)
     axes.xaxis.set_major_formatter("{x:g} s")
@@ -118,8 +123,8 @@ def main() -> None:
     """Write the picture."""
     election, late_write = run_demo()
     with rc_context(STYLE):
-        figure = Figure(figsize=(8.4, 3.3), layout="constrained")
-        top, bottom = figure.subplots(2, height_ratios=[3, 2], gridspec_kw={"hspace": 0.12})
+        figure = Figure(figsize=(8.4, 3.6), layout="constrained")
+        top, bottom = figure.subplots(2, height_ratios=[4, 2], gridspec_kw={"hspace": 0.12})
         draw_election(top, election)
         draw_late_write(bottom, late_write)
         figure.savefig(OUTPUT, transparent=True, metadata={"Date": None})
