@@ -87,8 +87,9 @@ async def main() -> None:
 async def run_until_stopped() -> None:
     """Cancel the program on SIGTERM or Ctrl-C, so that it leaves no permit or child process behind."""
     task = asyncio.create_task(call_forever(int(sys.argv[1])) if sys.argv[1:] else main())
+    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        signal.signal(number, lambda *_: loop.call_soon_threadsafe(task.cancel))
     with suppress(asyncio.CancelledError):
         await task
 

@@ -60,8 +60,9 @@ async def apply_changes(scheduler: Scheduler, old: dict[str, str], new: dict[str
 async def main(path: str) -> None:
     """Keep the scheduler's jobs in sync with the table until the process is stopped."""
     stopping = asyncio.Event()
+    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        signal.signal(number, lambda *_: loop.call_soon_threadsafe(stopping.set))
 
     schedules: dict[str, str] = {}
     async with Scheduler(os.environ.get("REDIS_URL", "redis://localhost"), "example-tenants").running() as scheduler:

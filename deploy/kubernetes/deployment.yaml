@@ -14,8 +14,8 @@ spec:
         app: app
     spec:
       serviceAccountName: app
-      # Keep this well above the elector's shutdown_timeout, so that the leader has time to release its Lease.
-      terminationGracePeriodSeconds: 30
+      # This leaves time for the web server's requests, and then for the leader to stop and release its Lease.
+      terminationGracePeriodSeconds: 45
       containers:
         - name: app
           image: your-image:1.0
