@@ -16,7 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 OUTPUT = Path(__file__).resolve().parent.parent / "docs/timeline.svg"
-EVENT = re.compile(r"^ *(\d+\.\d+) s  (.)  (.+)$", re.MULTILINE)
+EVENT = re.compile(r"^ *(\d+\.\d+) s  .  (.+)$", re.MULTILINE)
 
 # The background is transparent, so each colour must be readable on both white and black.
 GREY, TEAL, RED = "#737b85", "#0f8b7f", "#e5484d"
@@ -34,7 +34,6 @@ class Event(NamedTuple):
     """A line of the demo's output. `at` is in seconds since the start of the step."""
 
     at: float
-    process: str
     text: str
 
 
@@ -50,7 +49,7 @@ def run_demo() -> tuple[list[Event], list[Event]]:
 
 def parse(output: str) -> list[Event]:
     """Return the events in a part of the demo's output."""
-    return [Event(float(at), process, text) for at, process, text in EVENT.findall(output)]
+    return [Event(float(at), text) for at, text in EVENT.findall(output)]
 
 
 def find(events: list[Event], text: str) -> list[Event]:
@@ -64,7 +63,8 @@ def draw_election(axes: Axes, events: list[Event]) -> None:
     (sigterm,), (sigkill,), (deposed, stopped) = (find(events, text) for text in ("SIGTERM", "SIGKILL", "has stopped"))
     down, up = find(events, "the server is")
     end = events[-1].at
-    set_up(axes, "Leader election, with a ttl of 3 s", [*row_labels(first, second, third), "Redis"], end)
+    # Any of the demo's processes may win first, so the rows are named in the order in which they lead.
+    set_up(axes, "Leader election, with a ttl of 3 s", ["process A", "process B", "process C", "Redis"], end)
 
     for row, (elected, until) in enumerate([(first, deposed.at), (second, sigkill.at), (third, end)]):
         axes.plot([0, elected.at], [row, row], color=GREY, linestyle=":", linewidth=1.2)
@@ -82,18 +82,13 @@ def draw_late_write(axes: Axes, events: list[Event]) -> None:
     first, second = find(events, "acquired the lock")
     (paused,), (resumed,) = find(events, "SIGSTOP"), find(events, "SIGCONT")
     (accepted,), (rejected,) = find(events, "qty = 95: 1 row"), find(events, "qty = 120: 0 rows")
-    set_up(axes, "A fenced lock, with a ttl of 0.3 s", row_labels(first, second), 1.45 * rejected.at)
+    set_up(axes, "A fenced lock, with a ttl of 0.3 s", ["process A", "process B"], 1.45 * rejected.at)
 
     bar(axes, 0, first.at, paused.at, "holds the lock")
     bar(axes, 0, paused.at, resumed.at, "paused, and its lock expires", filled=False)
     mark(axes, 0, rejected.at, "X", RED, "late write is rejected")
     axes.plot([paused.at, second.at], [1, 1], color=GREY, linestyle=":", linewidth=1.2)
     mark(axes, 1, accepted.at, "o", TEAL, "acquires the lock with a higher token, and writes")
-
-
-def row_labels(*events: Event) -> list[str]:
-    """Return the label of each event's process."""
-    return [f"process {event.process}" for event in events]
 
 
 def set_up(axes: Axes, title: str, rows: list[str], end: float) -> None:
