@@ -17,7 +17,7 @@ class Ticks(AsyncIterator[None]):
 
     It is a class because an async generator would end if the wait for its next value were cancelled.
 
-    Args:
+    Attributes:
         on_hung: called with an iteration's duration so far, if that is unusually long.
     """
 
@@ -34,7 +34,7 @@ class Ticks(AsyncIterator[None]):
         if missed not in ("skip", "catch_up"):
             raise validation.invalid_argument("missed", missed, "'skip' or 'catch_up'")
         self._wait_stopping = wait_stopping
-        self._on_hung = on_hung
+        self.on_hung = on_hung
         self._watchdog: asyncio.TimerHandle | None = None
         self._interval = validation.seconds("interval", interval, minimum=0.001)
         self._jitter = validation.seconds("jitter", jitter, maximum=self._interval)
@@ -49,15 +49,10 @@ class Ticks(AsyncIterator[None]):
         missed = max(0, math.floor((clock.now() - self._due) / self._interval)) if self._skip else 0
         self._due += (missed + 1) * self._interval
         limit = max(_HUNG_SECONDS, _HUNG_INTERVALS * self._interval)
-        self._watchdog = asyncio.get_running_loop().call_later(
-            limit, _if_alive, weakref.WeakMethod(self._report), limit
-        )
-
-    def _report(self, seconds: float) -> None:
-        self._on_hung(seconds)
+        self._watchdog = asyncio.get_running_loop().call_later(limit, _report, weakref.ref(self), limit)
 
 
-def _if_alive(report: weakref.WeakMethod[Callable[[float], None]], seconds: float) -> None:
+def _report(reference: weakref.ref[Ticks], seconds: float) -> None:
     # An iterator isn't told of a `break` or an exception, but its loop drops it then.
-    if method := report():
-        method(seconds)
+    if (ticks := reference()) is not None:
+        ticks.on_hung(seconds)
