@@ -236,7 +236,7 @@ class LockTerm:
         check_loop(self)
         cancelled_by_us = self._close_block() and isinstance(error, asyncio.CancelledError)
         await self.end(keep_draining=error is None)
-        if self._abandoned and self._in_store is InStore.LEFT_TO_EXPIRE:
+        if self._in_store is InStore.LEFT_TO_EXPIRE:  # the block was abandoned or dropped, but has now ended
             await self._send_release(keep_place=False)
         if (error is None or cancelled_by_us) and (failure := self.error or self.loss):
             raise failure
