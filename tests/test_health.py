@@ -11,7 +11,7 @@ from aioelect import ConfigurationError, Elector, Partitions, Scheduler, StoreLi
 from aioelect.events import Event, Listener, RequestFailed
 from aioelect.health import Health
 from aioelect.stores import Hint
-from aioelect.testing import Faults, MemoryStore, virtual_time
+from aioelect.testing import Faults, MemoryStore, pause, virtual_time
 from support.servers import Server
 from support.virtual import forever
 from support.wait import eventually
@@ -146,3 +146,11 @@ async def test_elector_that_starts_before_its_redis_user_exists_is_elected(own_s
         own_server.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all")
         await eventually(lambda: elector.is_leader, 30)
         assert elector.health().live
+
+
+@virtual_time
+async def test_elector_is_not_leading_after_its_deadline() -> None:
+    async with Elector(MemoryStore(), "a") as elector:
+        await elector.wait_elected()
+        pause(13)  # the deadline is 12 s after the grant
+        assert not elector.health().leading

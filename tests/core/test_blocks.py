@@ -319,3 +319,19 @@ async def test_helper_that_closes_an_abandoned_block_leaves_the_successor_its_lo
     async with shared as successor:
         await chunks.aclose()
         successor.check()
+
+
+@virtual_time
+async def test_task_without_a_block_closes_the_abandoned_one_of_several() -> None:
+    shared, stack = Semaphore(store := MemoryStore(), "a", permits=2), AsyncExitStack()
+
+    async def enter_and_fail() -> None:
+        await stack.enter_async_context(shared)
+        raise OSError
+
+    async with shared as own:
+        with suppress(OSError):
+            await asyncio.create_task(enter_and_fail())
+        with pytest.raises(LeaseLost):
+            await asyncio.create_task(stack.aclose())
+        assert await store.names(timeout=1) == [own.resource]

@@ -6,7 +6,7 @@ import pickle
 import weakref
 from collections.abc import AsyncGenerator
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 import pytest
@@ -514,3 +514,25 @@ async def test_lock_is_independent_of_a_partition_and_a_permit_with_a_similar_na
         await asyncio.sleep(1)
         async with FencedLock(store, "orders:0", wait=0) as lock, Semaphore(store, "orders:0", permits=1) as permit:
             assert len({lock.resource, permit.resource, partitions.held[0].term.resource}) == 3
+
+
+def test_decorating_a_generator_behind_another_decorator_raises() -> None:
+    async def generator() -> AsyncGenerator[None, None]:
+        yield
+
+    @wraps(generator)
+    async def wrapper() -> AsyncGenerator[None, None]:
+        return generator()
+
+    with pytest.raises(ConfigurationError, match="is a generator"):
+        FencedLock(MemoryStore(), "a")(wrapper)
+
+
+@virtual_time
+async def test_decorated_function_that_is_cut_short_by_a_resignation_raises() -> None:
+    def resign(event: events.Event) -> None:
+        if isinstance(event, events.Renewed):
+            event.term.resign()
+
+    with pytest.raises(NotHeld, match="resigned before the function returned"):
+        await FencedLock(MemoryStore(), "a", listeners=[resign])(forever)()

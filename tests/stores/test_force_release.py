@@ -9,7 +9,7 @@ import pytest
 from redis.asyncio import Redis
 
 from aioelect import FencedLock, LeaseLost, Semaphore
-from aioelect.stores import Claim, ForceReleaseStore, Granted, MemoryStore, RedisStore, SqliteStore
+from aioelect.stores import Claim, ForceReleaseStore, Granted, Held, MemoryStore, RedisStore, SqliteStore
 
 TIMEOUT = 10
 LONG = 600  # a ttl that no test waits for
@@ -52,6 +52,8 @@ async def test_reservation_is_not_released(store: ForceReleaseStore) -> None:
     assert isinstance(granted, Granted) and granted.token
     await store.acquire(new_claim(), queue=True, timeout=TIMEOUT)
     await store.release(holder, timeout=TIMEOUT)
+    # After the release of a lock that was granted without contention, Redis reserves it only at the next request.
+    assert isinstance(await store.acquire(new_claim(), queue=True, timeout=TIMEOUT), Held)
     assert not await store.force_release("a", granted.token, timeout=TIMEOUT)
 
 
