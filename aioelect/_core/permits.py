@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from aioelect._core.names import permit_name
-from aioelect._core.store import Claim, Granted, Held, Hint, Locking, PermitStore, Store, lineage
+from aioelect._core.protocols import Claim, Granted, Held, Hint, Locking, PermitStore, Store, lineage
 from aioelect._util import clock
 
 

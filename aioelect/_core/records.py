@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
+from aioelect._core.protocols import DeletingStore, Hint, RecordStore, Store
 from aioelect._core.settings import Settings
-from aioelect._core.store import DeletingStore, Hint, RecordStore, Store
 from aioelect.errors import CONNECTION, ConfigurationError, StoreUnavailable
 
 

@@ -11,7 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from aioelect._core.store import Hint
+from aioelect._core.protocols import Hint
 from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect._util.tasks import Signal, spawn

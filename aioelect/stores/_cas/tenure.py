@@ -4,7 +4,7 @@ import hashlib
 import time
 from datetime import UTC, datetime
 
-from aioelect._core.store import Claim
+from aioelect._core.protocols import Claim
 from aioelect._util import clock
 from aioelect.stores._cas.driver import Entry, LeaseValue
 from aioelect.stores._cas.operation import Operation

@@ -7,7 +7,7 @@ from typing import Literal, cast
 
 from lightkube import AsyncClient
 
-from aioelect._core.store import Finding
+from aioelect._core.protocols import Finding
 from aioelect._util import validation
 from aioelect.stores._cas.driver import Driver
 from aioelect.stores._cas.operation import Operation

@@ -11,7 +11,7 @@ from functools import partial
 
 import asyncpg
 
-from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
+from aioelect._core.protocols import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import ConfigurationError, StoreRejected
 from aioelect.stores._per_loop import PerLoop

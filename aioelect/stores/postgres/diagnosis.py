@@ -2,7 +2,7 @@
 
 import asyncpg
 
-from aioelect._core.store import Finding
+from aioelect._core.protocols import Finding
 from aioelect.stores.postgres.database import Database
 
 _SETTINGS = """

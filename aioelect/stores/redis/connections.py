@@ -6,7 +6,7 @@ from functools import partial
 
 from redis.asyncio import Redis, RedisCluster, SentinelConnectionPool
 
-from aioelect._core.store import Hint
+from aioelect._core.protocols import Hint
 from aioelect._util import clock
 from aioelect.errors import ConfigurationError, StoreUnavailable
 from aioelect.stores._per_loop import PerLoop

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from aioelect._core.store import Finding
+from aioelect._core.protocols import Finding
 from aioelect.errors import StoreError
 from aioelect.stores.redis.connections import Connections
 from aioelect.stores.redis.connector import Address

@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 from redis.asyncio import Redis, SentinelConnectionPool
 
 from aioelect._core import timing
-from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder
+from aioelect._core.protocols import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect._util.tasks import WaitGroup, spawn
 from aioelect._util.validation import Duration

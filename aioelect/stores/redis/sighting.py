@@ -7,7 +7,7 @@ follower then stands back until a newer term has begun, or until the old term mu
 
 from dataclasses import dataclass
 
-from aioelect._core.store import Claim, Held
+from aioelect._core.protocols import Claim, Held
 from aioelect._util import clock
 from aioelect._util.log import logger
 

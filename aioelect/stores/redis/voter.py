@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from redis.asyncio import Redis
 
-from aioelect._core.store import Claim, Finding, Hint, Holder
+from aioelect._core.protocols import Claim, Finding, Hint, Holder
 from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreUnavailable

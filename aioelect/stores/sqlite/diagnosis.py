@@ -4,7 +4,7 @@ import os
 import re
 from pathlib import Path
 
-from aioelect._core.store import Finding
+from aioelect._core.protocols import Finding
 from aioelect.stores.sqlite import host
 
 # The types of file system through which another machine, or the host of a virtual machine, can reach the same file.

@@ -15,7 +15,7 @@ from itertools import takewhile
 from typing import NamedTuple, Self
 
 from aioelect._core.names import permit_name, split_permit
-from aioelect._core.store import Claim, Granted, Held
+from aioelect._core.protocols import Claim, Granted, Held
 from aioelect._util import clock
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
-from aioelect._core.store import Claim, Finding, Granted, Held, Hint, Holder, Locking
+from aioelect._core.protocols import Claim, Finding, Granted, Held, Hint, Holder, Locking
 from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
