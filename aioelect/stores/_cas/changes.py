@@ -1,10 +1,10 @@
 """Turns a driver's stream of changes into notifications for watchers."""
 
-from aioelect.stores._batching_failover import BatchingFailover
 from aioelect.stores._cas.driver import Driver, Entry
 from aioelect.stores._cas.expiry import Expiry
-from aioelect.stores._per_loop import PerLoop
-from aioelect.stores._watchers import Watchers
+from aioelect.stores._common.batching_failover import BatchingFailover
+from aioelect.stores._common.per_loop import PerLoop
+from aioelect.stores._common.watchers import Watchers
 
 _POLL = 2.0  # the same as client-go's default retry period
 

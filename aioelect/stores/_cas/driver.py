@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Literal, NamedTuple, Protocol
 
-from aioelect.stores._failover import Client
+from aioelect.stores._common.failover import Client
 
 KeyType = Literal["lock", "record"]
 

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from aioelect.stores._batching_failover import BatchMethod
 from aioelect.stores._cas.driver import Entry, Value
 from aioelect.stores._cas.operation import Operation
+from aioelect.stores._common.batching_failover import BatchMethod
 from aioelect.stores.consul.driver import ConsulDriver
 
 _BATCH_SIZE = 64  # the most operations that Consul allows in a transaction

@@ -14,8 +14,8 @@ import asyncpg
 from aioelect._core.protocols import Claim, Finding, Granted, Held, Hint, Holder
 from aioelect._util import clock, validation
 from aioelect.errors import ConfigurationError, StoreRejected
-from aioelect.stores._per_loop import PerLoop
-from aioelect.stores._ttl_limit import reject_long_ttl
+from aioelect.stores._common.per_loop import PerLoop
+from aioelect.stores._common.ttl_limit import reject_long_ttl
 from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.diagnosis import diagnose_advisory_locks
 from aioelect.stores.postgres.dsn import Hosts, parse_dsn

@@ -9,7 +9,7 @@ import asyncpg
 
 from aioelect._util import clock
 from aioelect._util.tasks import current_task
-from aioelect.stores._batches import Batcher
+from aioelect.stores._common.batches import Batcher
 from aioelect.stores.postgres.database import Database
 from aioelect.stores.postgres.errors import from_server, translated
 

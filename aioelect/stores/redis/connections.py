@@ -9,7 +9,7 @@ from redis.asyncio import Redis, RedisCluster, SentinelConnectionPool
 from aioelect._core.protocols import Hint
 from aioelect._util import clock
 from aioelect.errors import ConfigurationError, StoreUnavailable
-from aioelect.stores._per_loop import PerLoop
+from aioelect.stores._common.per_loop import PerLoop
 from aioelect.stores.redis.cluster import ClusterRouter, Seeds
 from aioelect.stores.redis.connector import Address, Connector
 from aioelect.stores.redis.errors import unexpected

@@ -14,8 +14,8 @@ from aioelect._util import clock, validation
 from aioelect._util.log import logger
 from aioelect._util.passwords import masked
 from aioelect.errors import StoreUnavailable
-from aioelect.stores._per_loop import PerLoop
-from aioelect.stores._ttl_limit import reject_long_ttl
+from aioelect.stores._common.per_loop import PerLoop
+from aioelect.stores._common.ttl_limit import reject_long_ttl
 from aioelect.stores.sqlite import diagnosis, locks
 from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 from aioelect.stores.sqlite.locks import Row, Scope

@@ -5,9 +5,9 @@ from ssl import SSLContext
 
 from aioelect._util import validation
 from aioelect.errors import ConfigurationError
-from aioelect.stores._addresses import check_login, check_tls, match_address
 from aioelect.stores._cas.layout import Layout
 from aioelect.stores._cas.store import CasStore
+from aioelect.stores._common.addresses import check_login, check_tls, match_address
 from aioelect.stores.zookeeper.client import Client
 from aioelect.stores.zookeeper.driver import ZooKeeperDriver
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any, Generic
 
 from aioelect._util.tasks import WaitGroup
-from aioelect.stores._batches import Batcher, Reply, Request, UseConnection
-from aioelect.stores._failover import C, Deadline, Failover
+from aioelect.stores._common.batches import Batcher, Reply, Request, UseConnection
+from aioelect.stores._common.failover import C, Deadline, Failover
 
 
 @dataclass(frozen=True)

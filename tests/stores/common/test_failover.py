@@ -19,7 +19,7 @@ from aioelect.stores import (
     RecordStore,
     ZooKeeperStore,
 )
-from aioelect.stores._failover import Deadline, Failover
+from aioelect.stores._common.failover import Deadline, Failover
 from aioelect.testing import virtual_time
 from support.proxy import Proxy
 from support.wait import eventually
