@@ -24,8 +24,8 @@ from aioelect._term import BaseTerm
 from aioelect._util import validation
 from aioelect.errors import AioelectError, ConfigurationError, LeaseLost, NotHeld, StoreUnavailable, UsageError
 from aioelect.stores.redis import store_for
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.redispy import RedisPyStore, cleanup_command
-from aioelect.stores.redis.transport import Command
 
 # redis-py's `acquire()` raises in an outage. Without a `blocking_timeout`, ours does so after this many seconds.
 _MAX_OUTAGE = 3.0

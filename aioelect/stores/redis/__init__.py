@@ -1,8 +1,7 @@
 """Locks in Redis or Valkey.
 
-A request passes through these modules in order: `store`, `script_registry`, `connections`, and the router of the
-running event loop (`router`, `sentinel` or `cluster`). The router selects a server, and that server's `pipeline` sends
-the request. Waiters receive their notifications through `subscription`.
+`store` turns each operation into a call of a script in `lua/`, which `script_registry` runs over the connections in
+`client/`.
 """
 
 from aioelect.stores.redis.store import RedisStore

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from aioelect._core.protocols import Finding
 from aioelect.errors import StoreError
-from aioelect.stores.redis.connections import Connections
-from aioelect.stores.redis.connector import Address
+from aioelect.stores.redis.client.connections import Connections
+from aioelect.stores.redis.client.connector import Address
 from aioelect.stores.redis.errors import checked, unexpected
 
 Info = Mapping[str, str]

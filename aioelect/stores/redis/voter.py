@@ -14,11 +14,11 @@ from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect.errors import StoreError, StoreUnavailable
 from aioelect.stores.redis import diagnosis
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.errors import checked, unexpected
 from aioelect.stores.redis.keys import Layout, lock_value, milliseconds
 from aioelect.stores.redis.script_registry import Script, ScriptRegistry
 from aioelect.stores.redis.store import RedisStore
-from aioelect.stores.redis.transport import Command
 
 T = TypeVar("T")
 

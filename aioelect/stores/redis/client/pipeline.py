@@ -20,9 +20,9 @@ from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import InvalidResponse, ResponseError
 
 from aioelect._util.tasks import spawn
-from aioelect.stores.redis.connector import CONNECT_TIMEOUT
+from aioelect.stores.redis.client.connector import CONNECT_TIMEOUT
+from aioelect.stores.redis.client.transport import Command, pack, transport_for
 from aioelect.stores.redis.errors import CLOSED, TIMEOUT, Failure, failure_of
-from aioelect.stores.redis.transport import Command, pack, transport_for
 
 _SILENT_AFTER = 1 / 4  # a connection is silent if no reply arrives within this fraction of a request's timeout
 _MAX_CONNECTIONS = 4

@@ -7,11 +7,11 @@ from functools import partial
 
 from redis.asyncio.connection import AbstractConnection
 
-from aioelect.stores.redis.connector import CONNECT_TIMEOUT, Address, Connector
+from aioelect.stores.redis.client.connector import CONNECT_TIMEOUT, Address, Connector
+from aioelect.stores.redis.client.pipeline import Pipeline
+from aioelect.stores.redis.client.subscription import Subscription
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.errors import CLOSED
-from aioelect.stores.redis.pipeline import Pipeline
-from aioelect.stores.redis.subscription import Subscription
-from aioelect.stores.redis.transport import Command
 
 
 class Router:

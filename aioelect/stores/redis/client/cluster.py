@@ -17,11 +17,11 @@ from redis.exceptions import ClusterDownError
 
 from aioelect._util import clock
 from aioelect.errors import StoreUnavailable
-from aioelect.stores.redis.connector import Address, Connector
+from aioelect.stores.redis.client.connector import Address, Connector
+from aioelect.stores.redis.client.lookup import Lookup, first_response
+from aioelect.stores.redis.client.router import Router
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.errors import Failure, checked, failed
-from aioelect.stores.redis.lookup import Lookup, first_response
-from aioelect.stores.redis.router import Router
-from aioelect.stores.redis.transport import Command
 
 _REDIRECTIONS = 5
 _LOOKUP_WAIT = 0.5  # the longest that a request waits for a newer slot map, in seconds

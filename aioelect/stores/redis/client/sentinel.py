@@ -10,11 +10,11 @@ from redis.asyncio.sentinel import MasterNotFoundError
 from redis.exceptions import RedisError
 
 from aioelect._util import clock
-from aioelect.stores.redis.connector import Address, Connector
+from aioelect.stores.redis.client.connector import Address, Connector
+from aioelect.stores.redis.client.lookup import Lookup, first_response
+from aioelect.stores.redis.client.router import Router
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.errors import Failure, is_rejection
-from aioelect.stores.redis.lookup import Lookup, first_response
-from aioelect.stores.redis.router import Router
-from aioelect.stores.redis.transport import Command
 
 # If a master is already known, requests wait for a lookup only until it has been running for this many seconds.
 _LOOKUP_WAIT = 1.0

@@ -10,12 +10,12 @@ from aioelect._core.protocols import Hint
 from aioelect._util import clock
 from aioelect.errors import ConfigurationError, StoreUnavailable
 from aioelect.stores._common.per_loop import PerLoop
-from aioelect.stores.redis.cluster import ClusterRouter, Seeds
-from aioelect.stores.redis.connector import Address, Connector
+from aioelect.stores.redis.client.cluster import ClusterRouter, Seeds
+from aioelect.stores.redis.client.connector import Address, Connector
+from aioelect.stores.redis.client.router import Router
+from aioelect.stores.redis.client.sentinel import SentinelRouter, Service
+from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.errors import unexpected
-from aioelect.stores.redis.router import Router
-from aioelect.stores.redis.sentinel import SentinelRouter, Service
-from aioelect.stores.redis.transport import Command
 
 
 class Connections:

@@ -22,9 +22,9 @@ from aioelect._util import clock
 from aioelect._util.log import logger
 from aioelect._util.tasks import Alarm, spawn
 from aioelect.stores._common.watchers import poll_in_turns
-from aioelect.stores.redis.connector import CONNECT_TIMEOUT
+from aioelect.stores.redis.client.connector import CONNECT_TIMEOUT
+from aioelect.stores.redis.client.transport import Transport, pack, transport_for
 from aioelect.stores.redis.errors import failure_of
-from aioelect.stores.redis.transport import Transport, pack, transport_for
 
 POLL_INTERVAL = 0.25
 

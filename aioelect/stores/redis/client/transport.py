@@ -19,7 +19,7 @@ from redis.asyncio.connection import AbstractConnection, DefaultParser
 from redis.credentials import UsernamePasswordCredentialProvider
 
 from aioelect._util.tasks import Signal
-from aioelect.stores.redis.dial import dial
+from aioelect.stores.redis.client.dial import dial
 
 Command = tuple[str | bytes | int, ...]
 # Receives a reply or a `ResponseError`. If it raises an exception, the connection ends with that exception.
