@@ -30,7 +30,7 @@ from aioelect._util import clock, validation
 from aioelect._util.tasks import WaitGroup, spawn
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, StoreError, StoreRejected, StoreUnavailable
-from aioelect.stores.redis.voter import No, Voter, Yes
+from aioelect.stores.redis.quorum.voter import No, Voter, Yes
 
 T = TypeVar("T")
 
