@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from types import FrameType
 from weakref import ref
 
-from aioelect._redispy.hold import Hold
+from aioelect.redispy._hold import Hold
 
 
 @dataclass(eq=False, slots=True)

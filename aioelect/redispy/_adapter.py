@@ -17,12 +17,12 @@ from aioelect._core import timing
 from aioelect._core.acquire import acquire
 from aioelect._core.backoff import Backoff
 from aioelect._core.lifecycle import LockTerm
-from aioelect._redispy.blocks import Block, Blocks
-from aioelect._redispy.errors import translating
-from aioelect._redispy.hold import Hold, expire_soon
 from aioelect._term import BaseTerm
 from aioelect._util import validation
 from aioelect.errors import AioelectError, ConfigurationError, LeaseLost, NotHeld, StoreUnavailable, UsageError
+from aioelect.redispy._blocks import Block, Blocks
+from aioelect.redispy._errors import translating
+from aioelect.redispy._hold import Hold, expire_soon
 from aioelect.stores.redis import store_for
 from aioelect.stores.redis.client.transport import Command
 from aioelect.stores.redis.redispy import RedisPyStore, cleanup_command

@@ -1,7 +1,4 @@
-"""A safer drop-in replacement for redis-py's lock: `redis.lock(..., lock_class=Lock)`.
-
-This class uses the same key and value as redis-py's, so old and new instances exclude each other during a deploy.
-"""
+"""The async `Lock`. The blocking one in `aioelect.blocking.redispy` shares the other modules of this package."""
 
 from contextlib import suppress
 from types import TracebackType
@@ -11,16 +8,14 @@ from redis import exceptions
 from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.lock import Lock as RedisPyLock
 
-from aioelect._redispy.adapter import Adapter, must_raise
-from aioelect._redispy.blocks import Block
-from aioelect._redispy.errors import LockHeld, LockLost, LockRejected, LockUnreachable, translating
-from aioelect._redispy.hold import Hold
 from aioelect._term import Term
 from aioelect._util.generators import calling_generator
 from aioelect._util.log import logger
 from aioelect._util.tasks import current_task
-
-__all__ = ["Lock", "LockHeld", "LockLost", "LockRejected", "LockUnreachable"]
+from aioelect.redispy._adapter import Adapter, must_raise
+from aioelect.redispy._blocks import Block
+from aioelect.redispy._errors import LockHeld, translating
+from aioelect.redispy._hold import Hold
 
 
 class Lock(RedisPyLock):
