@@ -50,7 +50,7 @@ jobs:
           .venv/bin/pip install 'pip>=25.1'
           .venv/bin/pip install --group test "$(echo dist/*.whl)[demo]"
       - run: .venv/bin/aioelect demo
-      - run: .venv/bin/pytest --numprocesses 4 -m "not full" tests/core tests/fencing tests/testing tests/stores/test_contract.py
+      - run: .venv/bin/pytest --numprocesses 4 -m "not full" tests/core tests/locks tests/election tests/fencing tests/testing tests/stores/test_contract.py
 
   publish:
     needs: test

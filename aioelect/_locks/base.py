@@ -1,9 +1,9 @@
-"""`FencedLock`, `Lease` and `Semaphore`. The code continues in `_core/acquire.py` and `_core/lifecycle.py`."""
+"""What all locks have in common. The code continues in `_core/acquire.py` and `_core/lifecycle.py`."""
 
 import dataclasses
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import NamedTuple, ParamSpec, TypeVar, Unpack
 
@@ -15,14 +15,14 @@ from aioelect._core.dropped import warn_if_dropped
 from aioelect._core.lifecycle import LockTerm
 from aioelect._core.names import check_name
 from aioelect._core.protocols import Holder
-from aioelect._core.settings import Settings, TokenSource
+from aioelect._core.settings import Settings
 from aioelect._term import Term
 from aioelect._util import validation
 from aioelect._util.generators import calling_generator
 from aioelect._util.tasks import current_task
 from aioelect._util.validation import Duration
 from aioelect.errors import ConfigurationError, NotAcquired, NotHeld, UsageError
-from aioelect.events import Kind, Listener
+from aioelect.events import Kind
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -69,11 +69,6 @@ def make_client(
     name, make_name = (_BY_ARGUMENTS, name) if callable(name) else (name, None)
     settings = make_settings(store, name, kind, **options)
     return LockClient(settings, None if wait is None else validation.seconds("wait", wait), make_name)
-
-
-def check_permits(permits: object) -> int:
-    """Validate the number of a semaphore's permits, and return it."""
-    return validation.integer("permits", permits, minimum=1, maximum=1000)
 
 
 def check_decorated(function: object, *, is_async: bool) -> None:
@@ -208,177 +203,3 @@ class ExclusiveLock(BaseLock):
             pod-a
         """
         return await self._client.holder()
-
-
-class FencedLock(ExclusiveLock):
-    """A distributed lock that one task holds at a time, across all instances. Each holder gets a fencing token.
-
-    The lock is renewed automatically while you hold it. Many tasks may share one object, but the lock is not reentrant.
-    Fencing tokens follow Martin Kleppmann, "How to do distributed locking" (2016). Durations are given in seconds or as
-    a timedelta.
-
-    Args:
-        store: a URL, a `redis.asyncio` client (one server, Sentinel or Cluster), or a store from `aioelect.stores`.
-        name: the name of the lock: 1 to 200 bytes, without braces or control characters. It must not begin with
-            "aioelect:", or end in "#" and digits. If the lock is used as a decorator, this may be a function that
-            computes the name from the arguments of each call.
-        ttl: how long after its last renewal the lock expires, for example when its holder crashes. It must be between
-            0.1 s and 24 h.
-        wait: how long to wait for the lock. With 0, the call doesn't wait for another holder, and with None there is no
-            limit. A request is never interrupted, and is repeated once if it gets no answer, so the call can take
-            longer than this if the store is overloaded or unresponsive.
-        min_hold: the minimum time for which the lock stays unavailable to others, even if you release it sooner. It
-            must not exceed `ttl`.
-        identity: the name under which this instance appears to other instances and in the command line. Default: the
-            host name and the process ID.
-        prefix: the prefix of all keys, if `store` is a URL or a Redis client. Default: "aioelect". A store object takes
-            its prefix in its own constructor.
-        tokens: an external source of fencing tokens, such as `aioelect.fencing.PostgresSequence`. It is an async
-            function that takes the lock's name and returns a higher integer on each call. By default, the store issues
-            the tokens.
-        listeners: synchronous functions that are called with each event in `aioelect.events`, in addition to the
-            default metrics.
-
-    Raises:
-        ConfigurationError: an argument is invalid.
-
-    Examples:
-        >>> async with FencedLock(redis, "stock:SKU-001", ttl=10, wait=5) as term:
-        ...     print(term.token > 0)
-        True
-        >>> @FencedLock(redis, lambda order_id: f"order:{order_id}")
-        ... async def pay(order_id: int) -> None: ...
-        >>> await pay(7)
-    """
-
-    def __init__(
-        self,
-        store: StoreLike,
-        name: str | Callable[..., str],
-        *,
-        ttl: Duration = 15.0,
-        wait: Duration | None = None,
-        min_hold: Duration = 0.0,
-        identity: str | None = None,
-        prefix: str | None = None,
-        tokens: TokenSource | None = None,
-        listeners: Iterable[Listener] | None = None,
-    ) -> None:
-        client = make_client(
-            store,
-            name,
-            "lock",
-            wait,
-            ttl=ttl,
-            min_hold=min_hold,
-            identity=identity,
-            prefix=prefix,
-            tokens=tokens,
-            listeners=listeners,
-        )
-        super().__init__(client)
-
-
-class Lease(ExclusiveLock):
-    """A lock for a limited time. Unlike a `FencedLock`, it is renewed only when you call `term.renew()`.
-
-    The term is valid for 0.8 ttl after the acquisition or the last renewal. At that deadline, an `async with` block is
-    cancelled and raises `LeaseLost`. If you use `acquire()` or `try_acquire()` instead, your code is not cancelled.
-    To do something at most once per ttl, call `try_acquire()`, and leave the lease to expire. Leases were introduced by
-    Gray and Cheriton (1989).
-
-    Args:
-        ttl: as for `FencedLock`, but it may be up to 31 days on Redis, PostgreSQL, MySQL and in memory.
-        store, name, wait, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`.
-
-    Raises:
-        ConfigurationError: an argument is invalid.
-
-    Examples:
-        >>> if term := await Lease(redis, "report", ttl=60).try_acquire():
-        ...     await term.renew()
-        ...     await term.release()
-        True
-    """
-
-    def __init__(
-        self,
-        store: StoreLike,
-        name: str | Callable[..., str],
-        *,
-        ttl: Duration = 15.0,
-        wait: Duration | None = None,
-        min_hold: Duration = 0.0,
-        identity: str | None = None,
-        prefix: str | None = None,
-        tokens: TokenSource | None = None,
-        listeners: Iterable[Listener] | None = None,
-    ) -> None:
-        client = make_client(
-            store,
-            name,
-            "lock",
-            wait,
-            ttl=ttl,
-            min_hold=min_hold,
-            identity=identity,
-            prefix=prefix,
-            tokens=tokens,
-            listeners=listeners,
-            auto_renew=False,
-        )
-        super().__init__(client)
-
-
-class Semaphore(BaseLock):
-    """A distributed semaphore, which allows at most `permits` holders at a time across all instances.
-
-    Use it to limit concurrent API calls, licences or expensive jobs. Each permit is a separate lock with its own
-    fencing tokens, and `term.permit` is its number. Permits are renewed automatically while you hold them. A
-    `FencedLock` with the same name is independent of the semaphore.
-
-    Many tasks may share one object, and any task may finish a generator that contains an `async with` block. If a
-    generator enters the semaphore through a helper function instead, give that generator its own object.
-
-    Args:
-        permits: the number of permits, from 1 to 1000. An object considers only the permits below its own number, so
-            if objects use different numbers, as during a deploy, the largest number applies.
-        store, name, ttl, wait, min_hold, identity, prefix, tokens, listeners: as for `FencedLock`.
-
-    Raises:
-        ConfigurationError: an argument is invalid.
-
-    Examples:
-        >>> async with Semaphore(redis, "llm-api", permits=20, wait=30) as term:
-        ...     print(0 <= term.permit < 20)
-        True
-    """
-
-    def __init__(
-        self,
-        store: StoreLike,
-        name: str | Callable[..., str],
-        *,
-        permits: int,
-        ttl: Duration = 15.0,
-        wait: Duration | None = None,
-        min_hold: Duration = 0.0,
-        identity: str | None = None,
-        prefix: str | None = None,
-        tokens: TokenSource | None = None,
-        listeners: Iterable[Listener] | None = None,
-    ) -> None:
-        client = make_client(
-            store,
-            name,
-            "semaphore",
-            wait,
-            ttl=ttl,
-            min_hold=min_hold,
-            identity=identity,
-            prefix=prefix,
-            tokens=tokens,
-            listeners=listeners,
-            permits=check_permits(permits),
-        )
-        super().__init__(client)
