@@ -1,5 +1,8 @@
 """Several pods copy a supplier's stock into PostgreSQL. A pod that was paused can't overwrite newer data.
 
+Start Redis and PostgreSQL on localhost, and then run:
+
+    createdb app
     pip install aiohttp asyncpg
     echo '{"apple": 120, "pear": 40}' > stock.json
     python -m http.server 8000          # the supplier, in its own terminal
