@@ -370,7 +370,7 @@ async def test_diagnosis_reports_each_node_and_raises_without_a_majority(
 
 
 async def test_documented_permissions_are_sufficient(store: QuorumStore, servers: list[Server]) -> None:
-    page = (Path(__file__).parents[3] / "docs" / "stores" / "redis.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "stores" / "redis.md").read_text()
     rights = page.partition(">PASSWORD")[2].splitlines()[0].split()
     for server in servers:
         server.call("ACL", "SETUSER", "default", "resetkeys", *rights, "+info", "+hmget")
