@@ -57,6 +57,7 @@ async def test_release_in_a_forked_child_returns_false(server: Server) -> None:
     await run(server, script)
 
 
+@pytest.mark.full
 async def test_other_greenlets_never_see_a_running_event_loop(server: Server) -> None:
     script = """
         import asyncio, contextlib, gevent, greenlet
@@ -93,6 +94,7 @@ async def test_starting_a_job_under_gevent_shows_no_running_loop_to_other_greenl
     await run(server, script, GEVENT)
 
 
+@pytest.mark.full
 async def test_cancelling_one_job_stops_no_other_if_gevent_patches_after_the_import(server: Server) -> None:
     script = """
         from gevent import monkey; monkey.patch_all(ssl=False)  # as with gunicorn --preload
@@ -232,6 +234,7 @@ async def test_process_exit_finishes_the_current_run_and_fails_no_other_run(serv
     assert jobs["slow"].last_success
 
 
+@pytest.mark.full
 async def test_forked_child_can_start_an_inherited_scheduler(server: Server) -> None:
     script = """
         import logging; logging.disable()

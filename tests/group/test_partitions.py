@@ -130,6 +130,7 @@ async def test_failing_consumer_does_not_affect_other_partitions() -> None:
 
 
 @virtual_time
+@pytest.mark.full
 async def test_partition_of_a_stuck_consumer_passes_to_another_instance() -> None:
     async def consume(partition: Partition) -> None:
         partition.term.resign()
@@ -144,6 +145,7 @@ async def test_partition_of_a_stuck_consumer_passes_to_another_instance() -> Non
 
 
 @virtual_time
+@pytest.mark.full
 async def test_crash_looping_instance_takes_no_partitions() -> None:
     async with Group() as group:
         await group.join()

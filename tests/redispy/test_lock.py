@@ -387,6 +387,7 @@ async def test_acquisition_with_a_lost_reply_is_retried_or_undone(
     await eventually(lambda: not server.call("EXISTS", "stock"))
 
 
+@pytest.mark.full
 async def test_errors_can_be_caught_with_the_classes_of_either_library(own_server: Server, connect: Connect) -> None:
     redis = connect(own_server)
 
@@ -457,6 +458,7 @@ async def test_blocks_of_one_process_take_turns(redis: Redis) -> None:
     assert order == [*range(5)] * 3
 
 
+@pytest.mark.full
 async def test_blocks_that_are_queued_in_an_outage_fail_together(proxy: Proxy, connect: Connect) -> None:
     proxy.refuse()
     lock, began = Lock(connect(proxy), "stock", timeout=15), time.monotonic()

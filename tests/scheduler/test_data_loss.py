@@ -22,6 +22,7 @@ async def three_instances(shop: Shop) -> AsyncIterator[list[tuple[Scheduler, Fau
 
 
 @from_midnight
+@pytest.mark.full
 async def test_a_pause_is_restored_whichever_instance_reconnects_first() -> None:
     shop = Shop(store=(store := FlushableStore()))
     async with three_instances(shop) as instances:

@@ -70,8 +70,9 @@ class Fleet(AsyncExitStack):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("instances", [3, pytest.param(50, marks=pytest.mark.full)])
+@pytest.mark.parametrize("instances", [3, 50])
 @from_midnight
+@pytest.mark.full
 async def test_a_run_needs_fewer_than_fifteen_store_requests(instances: int) -> None:
     async with Fleet(jobs=50) as fleet:
         for _ in range(instances):

@@ -296,6 +296,7 @@ async def test_vote_may_use_the_whole_timeout(store: QuorumStore, proxies: list[
         proxy.clear()
 
 
+@pytest.mark.full
 async def test_burst_leaves_a_bounded_backlog_at_a_slow_server(new_store: NewStore, servers: list[Server]) -> None:
     store = new_store()
     await store.commission()
