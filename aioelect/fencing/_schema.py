@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from aioelect._util import validation
 from aioelect.fencing._sql import identifier
 
 if TYPE_CHECKING:
@@ -73,5 +74,5 @@ $$;
 
 CREATE OR REPLACE TRIGGER aioelect_refuse_stale BEFORE UPDATE ON {identifier("table", table)} FOR EACH ROW
     WHEN (coalesce(NEW.{token}, 0) < OLD.{token})
-    EXECUTE FUNCTION aioelect_refuse_stale('{column}');
+    EXECUTE FUNCTION aioelect_refuse_stale('{validation.plain(column)}');
 """

@@ -12,10 +12,11 @@ from unittest import SkipTest
 
 import pytest
 
-from aioelect import Partitions, Run, Scheduler, Semaphore, stores
+from aioelect import FencedLock, Partitions, Run, Scheduler, Semaphore, stores
 from aioelect.scheduler import FinishedRun, JobStatus
 from aioelect.stores import Claim, Granted, Held, MemoryStore, QueueingStore, Store
 from aioelect.testing import StoreContract
+from support.enums import member
 from support.programs import MYSQL_VERSIONS, REDIS_VERSIONS
 from support.wait import eventually
 
@@ -361,3 +362,9 @@ async def test_scheduler_runs_each_due_time_once_and_records_a_failure(new_store
         await eventually(lambda: len(ticks) >= 4, LONG)
     assert (run.outcome, run.attempts, run.error) == ("failed", 2, "ValueError: no paper ä")
     assert ticks == [ticks[0] + 0.25 * n for n in range(len(ticks))]
+
+
+@on(ALL)
+async def test_enum_member_names_the_same_lock_as_its_value(new_store: NewStore, name: str) -> None:
+    async with FencedLock(new_store(), member(name), ttl=LONG):
+        assert await FencedLock(new_store(), name, ttl=LONG).try_acquire() is None

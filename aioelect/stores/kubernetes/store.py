@@ -57,7 +57,9 @@ class KubernetesStore(CasStore):
             raise validation.invalid_argument(
                 "client", type(client), "a lightkube.AsyncClient, or lambda: AsyncClient(config)"
             )
-        if namespace is not None and not re.fullmatch("[-a-z0-9]{1,63}", validation.text("namespace", namespace)):
+        if namespace is not None:
+            namespace = validation.text("namespace", namespace)
+        if namespace is not None and not re.fullmatch("[-a-z0-9]{1,63}", namespace):
             raise validation.invalid_argument(
                 "namespace", namespace, "at most 63 lowercase letters, digits and hyphens"
             )

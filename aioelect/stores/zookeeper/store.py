@@ -60,7 +60,7 @@ class ZooKeeperStore(CasStore):
             return ZooKeeperDriver(Client(host, login, ssl), layout)
 
         super().__init__("ZooKeeper", servers, connect, layout.key, concurrency=128)  # requests share one connection
-        self._description = f"{','.join(servers)} prefix={prefix!r}"
+        self._description = f"{','.join(servers)} prefix={layout.prefix!r}"
 
     def __repr__(self) -> str:
         return f"<ZooKeeperStore {self._description}>"
