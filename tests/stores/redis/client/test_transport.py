@@ -1,6 +1,7 @@
 """Client options, TLS, credentials and Pub/Sub work on our own socket as well as through redis-py's connection."""
 
 import asyncio
+import gc
 import socket
 import threading
 from collections.abc import Callable
@@ -168,6 +169,24 @@ async def test_host_name_is_looked_up_while_the_default_executor_is_full(server:
         assert not busy.done()
     finally:
         finish.set()
+
+
+async def test_failed_lookups_leave_no_threads_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: set[threading.Thread] = set()
+
+    def fail(*_: object, **__: object) -> None:
+        threads.add(threading.current_thread())
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    gc.disable()
+    try:
+        with pytest.raises(StoreUnavailable):
+            await cycle(RedisStore(Redis(host="redis.example")), "a")
+        assert threads
+        await eventually(lambda: not any(thread.is_alive() for thread in threads), TIMEOUT)
+    finally:
+        gc.enable()
 
 
 async def test_next_address_of_a_host_is_tried(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
