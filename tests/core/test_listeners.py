@@ -140,3 +140,20 @@ async def test_similar_warnings_are_limited_to_three_a_minute(
                     await faults.lose(term)
         assert caplog.text.count("is lost") == 3 * minute
         await asyncio.sleep(61)
+
+
+@virtual_time
+async def test_failover_is_reported_and_logged_although_a_reply_was_slow(
+    seen: Recorder, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "aioelect")
+    store = MemoryStore()
+    network = Faults(store)
+    await Lease(store, "a", ttl=15).acquire()  # like a killed leader, it neither renews nor releases
+    network.delay(0, reply=0.5)
+    async with Elector(network, "a", listeners=[seen]) as successor:
+        await asyncio.sleep(15.1)
+        network.heal()  # this wakes the successor before its timer does, as a notification from Redis can
+        await successor.wait_elected()
+    assert seen.of_type(events.Acquired)[0].failover == pytest.approx(15.1, abs=0.05)
+    assert "the previous holder's lock seems to have expired" in caplog.text
