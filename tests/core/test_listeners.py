@@ -45,7 +45,7 @@ async def test_term_reports_its_start_its_renewals_and_its_end(lock: FencedLock,
     assert seen == [
         events.Acquired("a", "lock", term, waited=ANY, failover=None),
         events.Renewed("a", "lock", term, held=ANY),
-        events.Ended("a", "lock", term, held=ANY, reason="released", already_lost=False),
+        events.Ended("a", "lock", term, held=ANY, reason="released"),
     ]
 
 

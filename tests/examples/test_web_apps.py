@@ -37,8 +37,8 @@ async def test_metrics_cover_all_workers(framework: str, shell: Shell, tmp_path:
             lines = (await client.get(f"http://127.0.0.1:{port}/metrics")).raise_for_status().text.splitlines()
         except httpx.ConnectError:
             return False
-        values = {line.partition("{")[0].removeprefix("leader_election_"): line.split()[-1] for line in lines}
-        return (values.get("campaigns"), values.get("is_leader")) == ("2.0", "1.0")
+        values = {line.partition("{")[0]: line.split()[-1] for line in lines}
+        return (values.get("aioelect_campaigns"), values.get("leader_election_is_leader")) == ("2.0", "1.0")
 
     port, folder = free_port(), tmp_path / "metrics"
     folder.mkdir()
