@@ -8,7 +8,8 @@ import pytest
 from aioelect import StoreUnavailable
 from aioelect.stores import RedisStore
 from support.proxy import Proxy
-from support.redis_locks import TIMEOUT
+from support.redis_locks import TIMEOUT, key, subscribed
+from support.servers import Server
 from support.wait import eventually
 
 
@@ -55,3 +56,33 @@ async def test_many_observers_take_turns_while_there_is_no_subscription(proxy: P
             stack.enter_context(store.watch_record(f"{name}-{number}", hints.append))
         await eventually(lambda: hints, TIMEOUT)
     assert sum(seconds < 2 for seconds in hints[:100]) <= 9
+
+
+async def test_only_the_channels_that_have_changed_are_sent(server: Server, proxy: Proxy, name: str) -> None:
+    store = RedisStore(proxy.client())
+    with store.watch(f"{name}-kept", lambda _: None):
+        await subscribed(server, f"{name}-kept")
+        proxy.commands.clear()
+        with store.watch(name, lambda _: None):
+            await subscribed(server, name)
+        await subscribed(server, name, 0)
+    channel = key(name, ":events:0").encode()
+    assert [command.args for command in proxy.commands] == [(b"SUBSCRIBE", channel), (b"UNSUBSCRIBE", channel)]
+
+
+async def test_channel_that_is_watched_again_during_its_unsubscription_gets_messages(
+    server: Server, proxy: Proxy, name: str
+) -> None:
+    store = RedisStore(proxy.client())
+    hints: list[float] = []
+    unsubscribed = proxy.reply("UNSUBSCRIBE").hold()
+    with store.watch(f"{name}-kept", lambda _: None):
+        with store.watch(name, lambda _: None):
+            await subscribed(server, name)
+        await unsubscribed.reached()
+        with store.watch(name, hints.append, waiter="me"):
+            await subscribed(server, name)
+            unsubscribed.release()
+            server.call("PUBLISH", key(name, ":events:0"), "7000")
+            await eventually(lambda: 7 in hints, TIMEOUT)
+            assert store.connections.is_subscribed(key(name, ":events:0"))
