@@ -68,7 +68,8 @@ async def sync(pool: asyncpg.Pool) -> None:
 
 async def main() -> None:
     """Take a turn every few seconds, until the process is asked to stop."""
-    stopping, loop = asyncio.Event(), asyncio.get_running_loop()
+    stopping = asyncio.Event()
+    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: loop.call_soon_threadsafe(stopping.set))
 

@@ -68,7 +68,10 @@ async def write_late(redis: Redis, term: Term) -> None:
 
 async def campaign(identity: str) -> None:
     """Campaign until SIGTERM, or until the parent process has exited."""
-    redis, stop, pause, done = connect(), asyncio.Event(), asyncio.Event(), 0
+    redis = connect()
+    stop = asyncio.Event()
+    pause = asyncio.Event()
+    done = 0
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     loop.add_signal_handler(signal.SIGUSR1, pause.set)
@@ -135,7 +138,9 @@ class Instance:
                     process.terminate()
                 await process.communicate()
                 raise
-            self.process, self._restart_at, self._report = None, time.monotonic() + RESTART, {}
+            self.process = None
+            self._restart_at = time.monotonic() + RESTART
+            self._report = {}
             outcome = "was killed" if code == -signal.SIGKILL else f"exited with code {code}"
             self._note(f"{self.identity} {outcome}")
             with suppress(TimeoutError):
@@ -228,7 +233,8 @@ async def events(request: web.Request) -> web.StreamResponse:
 
 async def act(request: web.Request) -> web.Response:
     """Handle a button: kill an instance, restart it, pause the leader, or ask it to step down."""
-    service, what = request.app[SERVICE], request.match_info["what"]
+    service = request.app[SERVICE]
+    what = request.match_info["what"]
     instance = service.instances.get(request.match_info["identity"])
     if instance is None:
         raise web.HTTPNotFound(text="there is no such instance")

@@ -80,8 +80,10 @@ def draw_election(axes: Axes, events: list[Event]) -> None:
 def draw_late_write(axes: Axes, events: list[Event]) -> None:
     """Draw a holder that is paused, and whose write is rejected after it resumes."""
     first, second = find(events, "acquired the lock")
-    (paused,), (resumed,) = find(events, "SIGSTOP"), find(events, "SIGCONT")
-    (accepted,), (rejected,) = find(events, "qty = 95: 1 row"), find(events, "qty = 120: 0 rows")
+    (paused,) = find(events, "SIGSTOP")
+    (resumed,) = find(events, "SIGCONT")
+    (accepted,) = find(events, "qty = 95: 1 row")
+    (rejected,) = find(events, "qty = 120: 0 rows")
     set_up(axes, "A fenced lock, with a ttl of 0.3 s", ["process A", "process B"], 1.45 * rejected.at)
 
     bar(axes, 0, first.at, paused.at, "holds the lock")

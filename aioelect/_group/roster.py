@@ -112,8 +112,10 @@ class Roster:
 
 
 def _decode_member(data: dict[str, Any]) -> Member:
-    identity, slot = typed("identity", str, data.pop("identity")), typed("slot", int, data.pop("slot"))
-    proven, restored = typed("proven", bool, data.pop("proven")), typed("restored", int, data.pop("restored", 0))
+    identity = typed("identity", str, data.pop("identity"))
+    slot = typed("slot", int, data.pop("slot"))
+    proven = typed("proven", bool, data.pop("proven"))
+    restored = typed("restored", int, data.pop("restored", 0))
     return Member(identity, slot, proven, _checked(data), restored)
 
 

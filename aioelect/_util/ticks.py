@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from aioelect._util import clock, validation
 
 # An iteration counts as hung when it has lasted for both this many seconds and this many intervals.
-_HUNG_SECONDS, _HUNG_INTERVALS = 60.0, 10
+_HUNG_SECONDS = 60.0
+_HUNG_INTERVALS = 10
 
 
 class Ticks(AsyncIterator[None]):

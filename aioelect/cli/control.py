@@ -26,7 +26,8 @@ async def pause(store: Store, scheduler: str, job: str, as_json: bool) -> None:
     """
     status = await find_job(store, scheduler, job)
     await Scheduler(store, scheduler).pause(job)
-    message, note = f"Paused {job!r}.", ""
+    message = f"Paused {job!r}."
+    note = ""
     if status.running_on:
         message += f" Its current run continues on {status.running_on}."
         note = f"Stop that run with {command('cancel', scheduler, job)}."

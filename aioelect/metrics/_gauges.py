@@ -77,7 +77,8 @@ class OldestTerm:
             while self._began:
                 term, began = next(iter(self._began.items()))
                 if remaining := term.remaining():
-                    since, deadline = began, now + remaining
+                    since = began
+                    deadline = now + remaining
                     break
                 # The term has ended, but no event may report that, for example in a forked child process.
                 del self._began[term]

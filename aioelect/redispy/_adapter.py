@@ -65,7 +65,8 @@ class Adapter:
 
     def remember(self, hold: Hold) -> None:
         """Store an acquisition where redis-py's methods find it."""
-        self._local.hold, self._local.token = hold, hold.value
+        self._local.hold = hold
+        self._local.token = hold.value
 
     def end_block(self, block: Block, hold: Hold) -> None:
         """Forget a block, and its token unless a later acquisition has replaced that."""

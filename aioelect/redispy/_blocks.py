@@ -43,7 +43,8 @@ class Blocks:
         if block.hold:  # the block has released or lost an earlier acquisition
             block.hold.term.expire()
             self._open.pop(block, None)
-        block.hold, self._open[block] = hold, None
+        block.hold = hold
+        self._open[block] = None
 
     def close(self, block: Block) -> None:
         """Forget a block. This method is idempotent."""

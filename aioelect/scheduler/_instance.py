@@ -56,7 +56,8 @@ class Instance:
         self._jobs = jobs
         self._started_at = utc_now()
         self._workers: dict[str, Worker] = {}
-        self._queue, self._retries = Queue(), Queue()
+        self._queue = Queue()
+        self._retries = Queue()
         count = 2 + _READERS + _RETRIERS
         pollers = [Poller(Backoff(settings, "record", retry_rejected="always")) for _ in range(count)]
         self._indexer, self._sweeper, *self._readers = pollers
@@ -115,7 +116,8 @@ class Instance:
         """Run the jobs until `drain()` or `abort()`. Raise a `StoreRejected` that is not to be retried."""
         if self._peers.has_left:
             return
-        membership, tasks = spawn(self._peers.membership.run()), self._shared.tasks
+        membership = spawn(self._peers.membership.run())
+        tasks = self._shared.tasks
         tasks.spawn(self._indexer.run(self._update_index))
         tasks.spawn(self._sweeper.run(self._sweep))
         for number, reader in enumerate(self._readers):

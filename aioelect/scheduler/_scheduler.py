@@ -107,7 +107,8 @@ class Scheduler(JobControl, Service):
 
     def health(self) -> Health:
         """Return the state for liveness and readiness probes. This method does no I/O, and is thread-safe."""
-        health, instance = super().health(), self._activity
+        health = super().health()
+        instance = self._activity
         if health.running and isinstance(instance, Instance) and (error := instance.index_error()):
             # The jobs still run, and all instances would report this at once, so it doesn't affect `ready`.
             problem = f"the list of jobs can't be saved, so status() and list_jobs() may omit jobs: {error}"

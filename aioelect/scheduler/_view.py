@@ -85,7 +85,8 @@ class View:
 
     async def read(self) -> Version:
         """Read the record. If the store has lost it or has an older one, return our copy instead."""
-        text, copy = await self._records.read(self.name), self.latest
+        text = await self._records.read(self.name)
+        copy = self.latest
         if copy and text == copy.text:
             return copy
         record = decode(self.name, text)
@@ -116,7 +117,8 @@ class View:
 
     def report_scheduled(self, record: Record) -> None:
         """Emit `JobScheduled`, unless nothing has changed since the last one."""
-        name, job = self.settings.name, self.job.name
+        name = self.settings.name
+        job = self.job.name
         event = JobScheduled(name, "job", self.scheduler, job, record.next_start, record.last_success, record.paused)
         if event != self._reported and not self.removed:
             self._reported = event

@@ -29,7 +29,8 @@ class EmbeddedServer:
 
     def start(self) -> None:
         """Start the server, and wait until it is ready. Raise OSError if it cannot be started."""
-        binary, log = _find_binary(), self._workspace.folder / "server.log"
+        binary = _find_binary()
+        log = self._workspace.folder / "server.log"
         with log.open("wb") as output:
             self._process = subprocess.Popen(  # noqa: S603
                 [binary, "--bind", "127.0.0.1", "--port", str(self._port), "--save", ""],

@@ -27,7 +27,8 @@ def temporary_workspace() -> Iterator[Workspace]:
 
     Ctrl-C in the terminal does not reach those processes.
     """
-    pid, folder = os.getpid(), tempfile.mkdtemp(prefix="aioelect-")
+    pid = os.getpid()
+    folder = tempfile.mkdtemp(prefix="aioelect-")
     janitor = subprocess.Popen(["/bin/sh", "-c", _JANITOR, "sh", folder], stdin=subprocess.PIPE, process_group=0)  # noqa: S603
     try:
         yield Workspace(Path(folder), janitor.pid)

@@ -78,7 +78,8 @@ def _run_step(step: Callable[[Workspace, float], None], ttl: float) -> None:
 
 def _election(url: str, server: EmbeddedServer | None, workspace: Workspace, ttl: float) -> None:
     _heading("1  Three instances, one leader", f"Each instance runs: await Elector(store, name, ttl={ttl:g}).run(work)")
-    workers, name = Processes("worker", "ABC", workspace), _new_name()
+    workers = Processes("worker", "ABC", workspace)
+    name = _new_name()
     for who in "ABC":
         workers.send(who, url=url, name=name, ttl=ttl)
     for who in "ABC":

@@ -130,5 +130,6 @@ def _is_interactive() -> bool:
 
 def _deadline(term: Term) -> float:
     # The clock is read first, so that a delay between the two calls can only make the deadline earlier.
-    now, remaining = supervisor.now(), term.remaining()
+    now = supervisor.now()
+    remaining = term.remaining()
     return now + remaining if remaining else float("-inf")

@@ -31,7 +31,8 @@ class Expiry:
         if lease is None:
             self._first_seen.pop(entry.key, None)
             return 0.0
-        now, renewal = clock.now(), (lease.holder, lease.renewed_at, lease.duration)
+        now = clock.now()
+        renewal = (lease.holder, lease.renewed_at, lease.duration)
         seen = {**self._first_seen.get(entry.key, {})}
         since = seen.setdefault(renewal, now)
         # Keep the last two renewals, because a reply and a watch event may arrive out of order.

@@ -38,7 +38,8 @@ class Tenure:
         """Acquire the lock. Return False if another write has changed the key since it was read."""
         lease = self._entry.lease
         if lease and lease.holder == self._holder:  # the reply to an earlier attempt was lost
-            self.token, self._acquired_at = lease.token, lease.acquired_at
+            self.token = lease.token
+            self._acquired_at = lease.acquired_at
             return await self.update(operation, self._claim.ttl)
         if not await self._write(operation, self._entry, self._claim.ttl):
             return False

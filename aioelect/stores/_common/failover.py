@@ -159,7 +159,8 @@ class _Session(Generic[C]):
 
     def _start(self, run: Callable[[C], Coroutine[object, None, T]]) -> asyncio.Task[T]:
         if self.client is None:
-            self.client, self.opened_at = self._connect(self.address), clock.now()
+            self.client = self._connect(self.address)
+            self.opened_at = clock.now()
         self.used_at = clock.now()
         task = spawn(run(self.client))
         self._tasks.add(task)
@@ -233,7 +234,8 @@ class Failover(Generic[C]):
                     self._prefer(session)
                     return task.result()
                 self._on_failure(session)
-                error, try_next = failure, not once
+                error = failure
+                try_next = not once
             for session in pending.values():
                 self._on_timeout(session, deadline.timeout)
             raise deadline.error(self._server)

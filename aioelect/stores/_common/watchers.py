@@ -32,7 +32,8 @@ def poll_in_turns(observers: Sequence[Hint], *, delay: float = 0.0) -> None:
     A scheduler watches a record for each job, so it could otherwise send thousands of requests per second while idle.
     The turns follow from the clock, so calling this function more often doesn't cause more of them.
     """
-    cycle, now = len(observers) / _TURNS_PER_SECOND, clock.now()
+    cycle = len(observers) / _TURNS_PER_SECOND
+    now = clock.now()
     for turn, hint in enumerate(observers):
         hint(delay if cycle <= _OBSERVER_POLL else (turn / _TURNS_PER_SECOND - now) % cycle)
 
@@ -132,7 +133,8 @@ class Watchers:
             except StoreRejected as error:
                 log = logger.debug if self._warned else logger.warning
                 log("Can't watch the store for changes; falling back to polling: %s", error)
-                self._warned, backoff = True, _RECONNECT_IF_REJECTED
+                self._warned = True
+                backoff = _RECONNECT_IF_REJECTED
             except StoreError as error:
                 logger.debug("Can't watch the store for changes; falling back to polling: %s", error)
             except Exception as error:  # noqa: BLE001 - a defect in the store must not stop the polling as well

@@ -33,8 +33,10 @@ def lease_name(kind: KeyType, name: str) -> str:
 
 def decode(resource: coordination_v1.Lease) -> Entry:
     """Convert a Lease object to an `Entry`, which contains a held lock, a record, or nothing if the lock is free."""
-    meta, spec = resource.metadata or ObjectMeta(), resource.spec or LeaseSpec()
-    key, revision = meta.name or "", int(meta.resourceVersion or 0)
+    meta = resource.metadata or ObjectMeta()
+    spec = resource.spec or LeaseSpec()
+    key = meta.name or ""
+    revision = int(meta.resourceVersion or 0)
     ours = {k.removeprefix(_PREFIX): v for k, v in (meta.annotations or {}).items() if k.startswith(_PREFIX)}
     holder = spec.holderIdentity
     if not holder:
@@ -64,17 +66,20 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
     """
     if entry.revision:
         # The copy includes the uid. Without it, an update would recreate a deleted Lease.
-        meta, spec = copy(entry.native.metadata), copy(entry.native.spec or LeaseSpec())
+        meta = copy(entry.native.metadata)
+        spec = copy(entry.native.spec or LeaseSpec())
         meta.managedFields = None  # the server preserves this field if it is omitted
     else:
         labels = {"app.kubernetes.io/managed-by": "aioelect"}
-        meta, spec = ObjectMeta(name=entry.key, namespace=namespace, labels=labels), LeaseSpec()
+        meta = ObjectMeta(name=entry.key, namespace=namespace, labels=labels)
+        spec = LeaseSpec()
 
     ours: dict[str, str | None]
     if isinstance(value, str):
         ours = {"record": value}
     elif value is None:  # client-go writes the same values on release
-        spec.holderIdentity, spec.leaseDurationSeconds = "", 1
+        spec.holderIdentity = ""
+        spec.leaseDurationSeconds = 1
         spec.acquireTime = spec.renewTime = _micro_time(None)
         ours = {"holder": None, "metadata": None, "token": None}
     else:
@@ -83,7 +88,8 @@ def encode(entry: Entry, value: Value, namespace: str | None) -> coordination_v1
         # countdown to the expiry up to a second early.
         spec.leaseDurationSeconds = math.ceil(value.duration) + 1
         if spec.holderIdentity != value.holder:
-            spec.holderIdentity, spec.acquireTime = value.holder, _micro_time(value.acquired_at)
+            spec.holderIdentity = value.holder
+            spec.acquireTime = _micro_time(value.acquired_at)
             spec.leaseTransitions = ((spec.leaseTransitions or 0) + 1) % 2**31 if entry.revision else 0
         token = None if value.token is None else str(value.token)
         ours = {"name": value.name, "holder": value.holder, "metadata": value.metadata, "token": token}

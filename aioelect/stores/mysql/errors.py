@@ -41,7 +41,8 @@ def translate(error: Exception) -> StoreError:
         return StoreRejected(f"a certificate file can't be loaded ({error}): correct the URL", reason="configuration")
     if not isinstance(error, MySQLError):  # the message may come from a `password_creator`, and reveal a secret
         return StoreUnavailable(f"the connection to MySQL failed: {type(error).__name__}", reason="connection")
-    code, text = error.args[0], error.args[-1]
+    code = error.args[0]
+    text = error.args[-1]
     if code in _READ_ONLY:
         message = "MySQL is read-only: either a failover is in progress, or the URL points to a replica"
         return StoreUnavailable(message, reason="readonly")

@@ -96,7 +96,8 @@ def _url_per_host(address: str, query: dict[str, str]) -> list[str]:
     if listed:
         return [f"postgresql://{login}{at}{host}{path}?{urlencode(query)}" for host in listed.split(",")]
     # The hosts may also be options, with one port for all of them or a port for each. asyncpg ignores empty options.
-    hosts, ports = query.get("host", "").split(","), query.get("port", "").split(",")
+    hosts = query.get("host", "").split(",")
+    ports = query.get("port", "").split(",")
     if len(ports) not in (1, len(hosts)):
         raise _invalid("the option port must list either one port, or a port for each host")
     return [

@@ -56,7 +56,8 @@ class Operations:
 
     async def _submit(self, request: _Request, timeout: float) -> _Reply:
         """Wait for a locked row here, where that delays no other request. Give up early enough to report the reason."""
-        pause, give_up_at = _FIRST_PAUSE, request.times_out_at - timeout / 2
+        pause = _FIRST_PAUSE
+        give_up_at = request.times_out_at - timeout / 2
         while True:
             reply = await self._batcher.submit(request, timeout)
             if reply.get("error") != asyncpg.LockNotAvailableError.sqlstate or clock.now() + pause > give_up_at:

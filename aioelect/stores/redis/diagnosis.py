@@ -75,7 +75,8 @@ async def _read_info(connections: Connections, address: Address | None, timeout:
 
 
 def _eviction(info: Info) -> Finding:
-    policy, maximum = info.get("maxmemory_policy"), int(info.get("maxmemory", 0))
+    policy = info.get("maxmemory_policy")
+    maximum = int(info.get("maxmemory", 0))
     if policy is None:
         advice = "Make sure that the server never evicts keys, or two instances may hold the same lock."
         return Finding("note", "eviction", "the server doesn't report its maxmemory-policy", advice)

@@ -9,7 +9,9 @@ from pathlib import Path
 from aioelect.errors import StoreRejected
 
 PROC = Path("/proc")
-LOCKS, GUARD = "-locks", "-guard"  # the suffixes of the files beside the one that the user names
+# The suffixes of the files beside the one that the user names.
+LOCKS = "-locks"
+GUARD = "-guard"
 
 
 def real_path(path: Path, suffix: str = "") -> str:

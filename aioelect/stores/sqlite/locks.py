@@ -21,7 +21,8 @@ from aioelect.stores.sqlite.lock_file import LockFile, OutOfTokens
 
 _NO_PERMIT = -1
 _RESERVATION = 0.5  # the seconds for which a free lock is kept for the first waiter, which may have crashed
-_GROUP_SIZE, _GROUP_DELAY = 4, 0.1  # in waiters and in seconds; see `Scope.delay`
+_GROUP_SIZE = 4  # in waiters; see `Scope.delay`
+_GROUP_DELAY = 0.1  # in seconds
 _HELD = "name = :name AND low BETWEEN :low AND :high AND waiter = '' AND expires > :now"
 _QUEUED = "name = :name AND low = :low AND high = :high AND waiter = :waiter"
 
@@ -73,7 +74,9 @@ class Scope(NamedTuple):
         waiter ahead should have taken its permit. That is rarely necessary, and one request is then enough, so only the
         first few waiters ask on time. Each further group asks a little later, in case all those ahead have crashed.
         """
-        ahead, free, now = self.ahead(rows, waiter), self.free(rows), clock.now()
+        ahead = self.ahead(rows, waiter)
+        free = self.free(rows)
+        now = clock.now()
         if len(ahead) < free:
             return 0.0
         times = [row.expires - now for row in self.holders(rows)]
@@ -104,13 +107,15 @@ def names(file: LockFile) -> list[str]:
 def acquire(file: LockFile, scope: Scope, claim: Claim, queue: bool) -> Granted | Held | OutOfTokens:
     """Grant the lowest free permit, unless the waiters ahead need all that are free."""
     (rows,) = read_rows(file, [scope.name])
-    holders, free = scope.holders(rows), scope.free(rows)
+    holders = scope.holders(rows)
+    free = scope.free(rows)
     # A request that doesn't queue has only one attempt, which must not fail because of a waiter that has crashed.
     ahead = [row for row in scope.ahead(rows, claim.waiter) if queue or row.reserved]
     ours = next((row for row in holders if row.owner == claim.owner), None)
     token: int | OutOfTokens
     if ours and renew(file, scope, claim):  # an earlier attempt has succeeded
-        permit, token = ours.low, ours.token
+        permit = ours.low
+        token = ours.token
     elif free > len(ahead):
         permit = min(set(range(scope.low, scope.low + len(holders) + 1)) - {row.low for row in holders})
         token = file.grant(claim._replace(name=scope.name), permit)

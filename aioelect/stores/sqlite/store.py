@@ -40,7 +40,8 @@ class _SqliteLocking:
         self._permits = permits
 
     async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
-        scope, deadline = Scope.of(claim.name, self._permits), clock.now() + timeout
+        scope = Scope.of(claim.name, self._permits)
+        deadline = clock.now() + timeout
         while True:
             reply = await _call(self._locks, "write", deadline - clock.now(), locks.acquire, scope, claim, queue)
             if not isinstance(reply, OutOfTokens):
@@ -118,7 +119,8 @@ class SqliteStore(_SqliteLocking):
         scope = Scope.of(name)
         (rows,) = await _call(self._locks, "read", timeout, locks.read_rows, [scope.name])
         for row in scope.holders(rows):
-            remaining, since = max(0.0, row.expires - clock.now()), datetime.fromtimestamp(row.since / 1e6, UTC)
+            remaining = max(0.0, row.expires - clock.now())
+            since = datetime.fromtimestamp(row.since / 1e6, UTC)
             return Holder(row.identity, row.token, remaining, row.metadata, since)
         return None
 

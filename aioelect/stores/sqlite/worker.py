@@ -25,7 +25,8 @@ T = TypeVar("T")
 
 CallType = Literal["read", "write", "poll", "renew", "release", "stop"]  # only a "write" creates the file
 
-_SHORTEST_POLL, _LONGEST_POLL = 0.005, 0.1
+_SHORTEST_POLL = 0.005
+_LONGEST_POLL = 0.1
 _PAUSE_PER_WATCH = 0.0001  # a poll rereads every watched name after any change, so large polls must be rarer
 _IDLE_CHECK = 5.0  # the seconds between an idle thread's checks whether its event loop was closed without stopping it
 _CLOSE_TIMEOUT = 1.0
@@ -110,7 +111,8 @@ class Worker(Generic[D, S]):
             with suppress(StoreError):  # the next successful poll will detect any changes
                 for watch, state in await self.call("poll", partial(self._poll, watches), None):
                     if watch in self._watches and state != watch.state:
-                        watch.state, changed_at = state, clock.now()
+                        watch.state = state
+                        changed_at = clock.now()
                         watch.on_change(state)
             # Polls are most frequent after a change, because another often follows.
             pause = max((clock.now() - changed_at) / 10, _SHORTEST_POLL, len(watches) * _PAUSE_PER_WATCH)

@@ -63,7 +63,8 @@ class ZooKeeperDriver:
         return self._decode(key, node, min(markers, default=None))
 
     async def write(self, entry: Entry, value: Value) -> Entry | None:
-        key, data = entry.key, encode(value)
+        key = entry.key
+        data = encode(value)
         version: _Version = entry.native or _Version(0, None)
         marker = version.marker or secrets.token_hex(8)
 
@@ -100,7 +101,8 @@ class ZooKeeperDriver:
         # A watch fires only once. Reading the folder or node again sets a new watch.
         folders = {self._layout.locks, self._layout.records}
         watched: set[str] = set()
-        changed, is_open = set(folders), False
+        changed = set(folders)
+        is_open = False
         while not self.is_broken:
             keys = changed - folders
             for folder in changed & folders:
@@ -124,7 +126,8 @@ class ZooKeeperDriver:
 
         The markers are not read, so the returned entries can't be passed to `write()`.
         """
-        entries, remaining = [], list(keys)
+        entries = []
+        remaining = list(keys)
         while remaining:
             batch, remaining = remaining[:_BATCH], remaining[_BATCH:]
             for key, node in zip(batch, await asyncio.gather(*(self._get(key, watcher) for key in batch)), strict=True):

@@ -72,7 +72,8 @@ class ClusterRouter(Router):
 
         If a command is redirected to another node, send that command and all later ones to that node.
         """
-        deadline, slot = clock.now() + timeout, key_slot(key.encode())
+        deadline = clock.now() + timeout
+        slot = key_slot(key.encode())
         if not self._owners:
             await self.masters(timeout)
         elif self._owner(slot) in self._failed:  # it may have been replaced while the caller was backing off
@@ -87,7 +88,8 @@ class ClusterRouter(Router):
                     target = self._target(reply, address)
                     if target == address:  # the host name has passed to another node since we connected
                         self.pipeline(address).reconnect()
-                    address, asking = target, reply.reason == "ask"
+                    address = target
+                    asking = reply.reason == "ask"
                     break
                 replies.append(reply)
             else:

@@ -69,7 +69,8 @@ async def first_response(servers: Sequence[S], ask: Callable[[S], Coroutine[obje
     As in Happy Eyeballs (RFC 8305), the next server is queried when the previous one fails or is slow, and the slow
     server may still win. A hung server therefore causes little delay, and no short timeout is needed.
     """
-    remaining, head_start = list(servers), _HEAD_START
+    remaining = list(servers)
+    head_start = _HEAD_START
     asking: dict[asyncio.Task[T], S] = {}
     errors: list[BaseException] = []
     try:

@@ -153,7 +153,8 @@ class Pipeline:
         return [request for request in requests if not request.future.done()]
 
     def _start_timeouts(self) -> None:
-        now, shortest = self._loop.time(), math.inf
+        now = self._loop.time()
+        shortest = math.inf
         for request in self._new:
             request.deadline = now + request.timeout
             shortest = min(shortest, request.timeout)
@@ -164,7 +165,8 @@ class Pipeline:
         if when < (self._timer_at if self._timer else math.inf):
             if self._timer:
                 self._timer.cancel()
-            self._timer, self._timer_at = self._loop.call_at(when, self._on_timer), when
+            self._timer = self._loop.call_at(when, self._on_timer)
+            self._timer_at = when
 
     def _on_timer(self) -> None:
         # The event loop may have been blocked since it last read its sockets, so let it handle the replies first.
@@ -271,7 +273,8 @@ class _Connection:
             await self._transport.aclose()
 
     def _write(self) -> None:
-        now, data = self._loop.time(), []
+        now = self._loop.time()
+        data = []
         if not self._sent:
             self.quiet_since = now
         for request in self._unsent:

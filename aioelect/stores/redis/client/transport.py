@@ -111,7 +111,8 @@ class _DirectTransport(asyncio.BufferedProtocol):
             self._end(error)
 
     async def _open(self) -> None:
-        settings, loop = self._settings, asyncio.get_running_loop()
+        settings = self._settings
+        loop = asyncio.get_running_loop()
         if isinstance(settings, UnixDomainSocketConnection):
             await loop.create_unix_connection(lambda: self, settings.path)
             return
@@ -130,7 +131,8 @@ class _DirectTransport(asyncio.BufferedProtocol):
             commands.append(("CLIENT", "SETNAME", self._settings.client_name))
         if self._settings.db:
             commands.append(("SELECT", self._settings.db))
-        self._handshake_replies, self._handshake_pending = [], len(commands)
+        self._handshake_replies = []
+        self._handshake_pending = len(commands)
         self.write(b"".join(self._settings.pack_commands(commands)))  # in the client's encoding
         await self._changed.wait_until(lambda: not self._handshake_pending or self._error is not None)
         for outcome in *self._handshake_replies, self._error:
