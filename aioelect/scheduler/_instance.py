@@ -78,7 +78,8 @@ class Instance:
 
     async def remove(self, name: str) -> None:
         """Remove a job, and wait for its current attempt."""
-        if worker := self._workers.pop(name, None):
+        worker = self._workers.pop(name, None)
+        if worker:
             await worker.remove()
 
     def terms(self) -> list[LockTerm]:

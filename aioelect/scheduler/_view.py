@@ -102,7 +102,8 @@ class View:
         """Write the record if its stored text is `expected`, and return whether it was written."""
         record = replace(record, revision=record.revision + 1)
         text = encode(record)
-        if written := await self._records.write(self.name, text, expected=expected):
+        written = await self._records.write(self.name, text, expected=expected)
+        if written:
             self._remember(Version(record, text))
         return written
 

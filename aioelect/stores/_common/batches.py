@@ -86,7 +86,8 @@ class Batcher(Generic[Connection, Request, Reply]):
 
     def _on_done(self, batch: _Batch[Reply, Request], task: asyncio.Task[None]) -> None:
         self._close(batch)
-        if error := ConnectionAbortedError("the event loop is ending") if task.cancelled() else task.exception():
+        error = ConnectionAbortedError("the event loop is ending") if task.cancelled() else task.exception()
+        if error:
             for reply in batch:
                 if not reply.done():
                     reply.set_exception(error)

@@ -213,7 +213,8 @@ class Failover(Generic[C]):
         try_next = True
         try:
             while deadline.remaining() > 0:
-                if try_next and (session := self._choose(exclude=tried)):
+                session = self._choose(exclude=tried) if try_next else None
+                if session:
                     tried.add(session.address)
                     pending[session.send(send, kind, deadline)] = session
                 if not pending:
@@ -280,7 +281,8 @@ class Failover(Generic[C]):
         """Return the error of a finished request, if another server might not fail in the same way."""
         if task.cancelled():
             return StoreUnavailable(f"the connection to {self._server} was closed", reason="connection")
-        match error := task.exception():
+        error = task.exception()
+        match error:
             case StoreUnavailable(reason="expired" | "full"):
                 return None
             case StoreUnavailable() | StoreError(reason="tls"):

@@ -33,7 +33,8 @@ def translate(error: Exception) -> StoreError:
         return error
     if isinstance(error, TimeoutError):
         return StoreUnavailable("MySQL didn't respond in time", reason="timeout")
-    if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):
+    cause = error.__cause__
+    if isinstance(cause, ssl.SSLCertVerificationError):
         return StoreRejected(f"MySQL's certificate was rejected ({cause}): check `ssl_ca`", reason="tls")
     if isinstance(cause, ssl.SSLError):
         return StoreUnavailable(f"TLS failed ({cause}): check that the server has TLS enabled", reason="connection")

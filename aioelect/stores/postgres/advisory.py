@@ -105,7 +105,8 @@ class AdvisoryStore:
             return Held(pause)
         # Waiters poll instead of blocking in pg_advisory_lock(), because a long-running statement holds back VACUUM.
         deadline = clock.now() + timeout
-        if holder := await self._holder(claim.name, timeout, wanted=queue):
+        holder = await self._holder(claim.name, timeout, wanted=queue)
+        if holder:
             return Held(max(claim.ttl / 10, 0.25), holder.identity)  # Poll, since a crash sends no notification.
         with translated(claim.name):
             async with asyncio.timeout(deadline - clock.now()):

@@ -67,7 +67,8 @@ def parse_dsn(dsn: object, options: Mapping[str, object]) -> tuple[Hosts, int | 
 
     arguments: dict[str, object] = {"target_session_attrs": "read-write"}
     for name in "timeout", "connect_timeout":
-        if (seconds := _pop_number(query, name)) and seconds > 0:
+        seconds = _pop_number(query, name)
+        if seconds and seconds > 0:
             arguments["timeout"] = seconds
     for name in "statement_cache_size", "prepared_statement_cache_size":
         if _pop_number(query, name) == 0:

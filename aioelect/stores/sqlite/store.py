@@ -155,7 +155,8 @@ class SqliteStore(_SqliteLocking):
 
     async def write_record(self, name: str, value: str, *, expected: str | None, timeout: float) -> bool:
         with self._records.use() as worker:
-            worker.database.pending.add(change := Change(name, value, expected))
+            change = Change(name, value, expected)
+            worker.database.pending.add(change)
             try:
                 return await worker.call("write", lambda file: file.commit(change), timeout)
             finally:

@@ -90,7 +90,8 @@ class Worker(Generic[D, S]):
     @contextmanager
     def watch(self, name: str, on_change: Callable[[S], object]) -> Iterator[None]:
         """Pass the state of the name to `on_change` after the next poll, and then whenever it has changed."""
-        self._watches.add(watch := _Watch(name, on_change))
+        watch = _Watch(name, on_change)
+        self._watches.add(watch)
         if self._polling is None or self._polling.done():
             self._polling = spawn(self._keep_polling())
         self._next_poll.wake_within(_SHORTEST_POLL)
@@ -119,7 +120,8 @@ class Worker(Generic[D, S]):
             await self._next_poll.sleep(min(pause, _LONGEST_POLL))
 
     def _poll(self, watches: list[_Watch], database: D) -> list[tuple[_Watch, S]]:
-        if (polled := (database.version(), watches)) == self._polled:
+        polled = (database.version(), watches)
+        if polled == self._polled:
             return []
         names = list({watch.name for watch in watches})
         states = dict(zip(names, self._read_states(database, names), strict=True))

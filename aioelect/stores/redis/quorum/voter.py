@@ -95,7 +95,8 @@ class Voter:
             self._skipped.clear()
         keys = *self._keys(claim), self._register
         args = *_hold_args(claim, round_), highest_token, self._longest_ttl, self._process(), int(waiting)
-        match reply := await self._scripts.run(_VOTE, keys, args, timeout=timeout):
+        reply = await self._scripts.run(_VOTE, keys, args, timeout=timeout)
+        match reply:
             case [b"yes", int(token), bytes(run_id)]:
                 self.run_id = run_id
                 return Yes(token)
