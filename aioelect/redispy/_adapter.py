@@ -152,10 +152,9 @@ class Adapter:
 
     def prepare_plain_release(self, value: str | bytes) -> Command:
         """Prepare for a release by redis-py's own script, and return the command to send after it."""
-        name = self._settings.name
-        if term := _untimed_terms.get((self._connections, name, self._encode(value))):
+        if term := _untimed_terms.get((self._connections, self._settings.name, self._encode(value))):
             expire_soon(term)
-        return cleanup_command(name, self._connections.db)
+        return cleanup_command(self._settings.name, self._connections.db)
 
     def check_not_superseded(self, caller: object) -> None:
         """Raise `LockLost` if `caller` is in a block, and redis-py's token is no longer that of its acquisition."""
@@ -165,9 +164,8 @@ class Adapter:
 
     def raise_not_owned(self) -> NoReturn:
         """Raise the error for a release or an extension that came too late."""
-        name = self._settings.name
         with translating(self._lock_name):
-            raise LeaseLost(f"{name!r} is no longer owned", name=name, reason="taken")
+            raise LeaseLost(f"{self._settings.name!r} is no longer owned", name=self._settings.name, reason="taken")
 
     def _encode(self, value: str | bytes | memoryview) -> bytes:
         """Encode a value as redis-py does. Like redis-py, this also accepts numbers."""

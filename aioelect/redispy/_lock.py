@@ -163,9 +163,9 @@ class Lock(RedisPyLock):
         token: str | bytes | None = None,
         sleep: float | None = None,
     ) -> None:
-        adapter = self._adapter
-        wait = adapter.wait(self, current_task(), blocking, blocking_timeout)
-        adapter.remember(await adapter.acquire(self.timeout, wait, sleep or self.sleep, token, block))
+        wait = self._adapter.wait(self, current_task(), blocking, blocking_timeout)
+        hold = await self._adapter.acquire(self.timeout, wait, sleep or self.sleep, token, block)
+        self._adapter.remember(hold)
 
     async def _release(self, hold: Hold | None, value: bytes) -> None:
         if hold and hold.covers(value):

@@ -168,9 +168,8 @@ class Instance:
 
     async def _update_index(self) -> float:
         await self._peers.wait_until_member()
-        scheduler = self._settings.name
-        await Index(self._records, scheduler).update(lambda names: names.union(self._jobs))
-        await Index(self._records, None).update(lambda names: names | {scheduler})
+        await Index(self._records, self._settings.name).update(lambda names: names.union(self._jobs))
+        await Index(self._records, None).update(lambda names: names | {self._settings.name})
         return _CHECK_INDEX_EVERY
 
 
