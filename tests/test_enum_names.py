@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from redis.asyncio import Redis
@@ -29,6 +30,12 @@ SHOWS_A_NAME: dict[str, Callable[[str], object]] = {
 @pytest.mark.parametrize("kind", SHOWS_A_NAME)
 def test_prefix_is_converted_to_its_value(kind: str) -> None:
     assert SHOWS_A_NAME[kind](member("shop")) == SHOWS_A_NAME[kind]("shop")
+
+
+async def test_sqlite_path_is_converted_to_its_value(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with FencedLock(stores.SqliteStore(member("locks.db")), "a", ttl=600):
+        assert await FencedLock(stores.SqliteStore("locks.db"), "a").try_acquire() is None
 
 
 async def test_kubernetes_namespace_is_converted_to_its_value(kubernetes: Kubernetes) -> None:

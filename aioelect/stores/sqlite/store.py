@@ -93,6 +93,8 @@ class SqliteStore(_SqliteLocking):
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
+        if isinstance(path, str):
+            path = validation.plain(path)
         _check_path(path)
         self._path = Path(path).absolute()
         if not Path(path).is_absolute():
