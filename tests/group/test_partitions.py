@@ -219,6 +219,22 @@ async def test_healthy_instance_takes_over_from_failing_instances(failure: str) 
         assert len(group.busy) == 12
 
 
+@pytest.mark.parametrize("seconds", [0, 5])
+@virtual_time
+async def test_healthy_instance_takes_over_from_one_whose_consumers_keep_returning(seconds: float) -> None:
+    returned = set()
+
+    async def read_until_closed(partition: Partition) -> None:
+        await asyncio.sleep(seconds)
+        returned.add(partition.number)
+
+    async with Group() as group:
+        await group.join()
+        async with Partitions(group.store, "a", count=12).running(read_until_closed):
+            await asyncio.sleep(45)
+            assert (len(returned), len(group.busy)) == (6, 12)
+
+
 @virtual_time
 async def test_partition_that_fails_everywhere_goes_to_the_instance_that_recovers() -> None:
     store, recovered = MemoryStore(), asyncio.Event()
