@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from types import TracebackType
@@ -151,6 +152,25 @@ async def test_loss_between_two_chunks_does_not_keep_the_process_out() -> None:
     await asyncio.wait([asyncio.create_task(consume())])
     async with FencedLock(store, "a", wait=1):
         await chunks.aclose()
+
+
+@virtual_time
+async def test_task_that_a_loss_has_cancelled_between_two_chunks_is_not_kept_alive() -> None:
+    store = Faults(MemoryStore())
+    chunks = stream(FencedLock(store, "a"))
+
+    async def consume() -> None:
+        await store.lose(await anext(chunks))
+        await forever()
+
+    task = asyncio.create_task(consume())
+    await asyncio.sleep(60)
+    assert task.cancelled()
+    reference = weakref.ref(task)
+    del task
+    gc.collect()
+    assert reference() is None
+    await chunks.aclose()
 
 
 @virtual_time

@@ -8,8 +8,8 @@ import pytest
 
 from aioelect import Elector, Partition, Partitions, StaleToken, Term, TermStarted
 from aioelect.stores import Store
-from aioelect.testing import MemoryStore, virtual_time
-from support.virtual import forever
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.virtual import forever, is_held
 
 Work = Callable[[Term], Awaitable[None]]
 Form = Callable[[Store, Work], Awaitable[object]]
@@ -143,6 +143,22 @@ async def test_work_that_ends_is_reported_and_runs_again(
 @virtual_time
 async def test_end_of_a_start_soon_task_leaves_the_term_running(form: Form, ending: Work) -> None:
     assert await serve(form, ending) == (0, False)
+
+
+@pytest.mark.parametrize("form", [run, running])
+def test_leader_releases_its_lock_before_the_event_loop_closes(form: Form) -> None:
+    store = MemoryStore()
+    faults = Faults(store)
+
+    async def main() -> asyncio.Future[object]:
+        leader = asyncio.ensure_future(form(faults, forever))
+        await asyncio.sleep(1)
+        assert await is_held(store)
+        faults.delay(0.2)
+        return leader
+
+    virtual_time(main)()  # like `asyncio.run()`, this ends by cancelling all tasks at once
+    assert not virtual_time(is_held)(store)
 
 
 @virtual_time

@@ -166,6 +166,17 @@ async def test_queued_callers_fail_promptly_if_the_store_stops_answering(wait: f
 
 
 @virtual_time
+async def test_caller_that_is_cancelled_in_the_queue_does_not_change_how_an_outage_is_reported() -> None:
+    faults = Faults(MemoryStore())
+    faults.partition()
+    *others, last = (asyncio.create_task(use_lock(faults, str(n), 0)) for n in range(500))
+    await asyncio.sleep(0.1)
+    assert last.cancel()
+    errors = await asyncio.gather(*others, return_exceptions=True)
+    assert {type(error) for error in errors} == {StoreUnavailable}
+
+
+@virtual_time
 async def test_queued_callers_outlast_an_outage_that_is_shorter_than_their_wait() -> None:
     faults = Faults(MemoryStore())
     faults.partition()
