@@ -20,6 +20,7 @@ servers from the main thread, not from a thread pool.
 import contextlib
 import json
 import os
+import secrets
 import shutil
 import signal
 import socket
@@ -44,6 +45,9 @@ _AS_NOBODY = (
     *("--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--"),
 )
 
+# A shell script that waits until its input is closed, and then kills the processes that have the variable named by $1.
+_JANITOR = 'read line; kill -s KILL $(grep -lz "^$1=" /proc/[0-9]*/environ | cut -d / -f 3)'
+
 _PRELUDE = """
 import json, os, sys
 def emit(**fields):
@@ -62,6 +66,20 @@ def spawn(argv: Sequence[str | Path], *, refuses_root: bool = False, **options: 
     """
     user = _AS_NOBODY if refuses_root and os.geteuid() == 0 else ()
     return subprocess.Popen([*user, *_TIE, *argv], start_new_session=True, **options)
+
+
+@contextlib.contextmanager
+def killing_descendants() -> Iterator[None]:
+    """Kill the processes that were started during the block, when it ends or this process dies. This needs Linux.
+
+    They are recognized by an inherited environment variable, so this also finds the workers of a server, and commands
+    that were not started with `spawn()`. Servers still need `spawn()`, because some overwrite their environment.
+    """
+    mark = f"TEST_RUN_{secrets.token_hex(8)}"
+    argv = ["/bin/sh", "-c", _JANITOR, "sh", mark]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True):
+        os.environ[mark] = "1"
+        yield
 
 
 def freeze(process: "subprocess.Popen[bytes]") -> None:
