@@ -1,0 +1,248 @@
+# The alerts about who leads an election or a partition.
+#
+# Time starts at 0, and most tests scrape every 15 s. With a ttl of 15 s, a leader's deadline is up to 12 s after each
+# scrape, which is written as "12+15xN".
+#
+# Run with: promtool test rules leaders.yml
+rule_files: [../aioelect.rules.yml]
+evaluation_interval: 15s
+
+tests:
+  - name: no alert fires for a stable leader and for a busy lock
+    interval: 15m
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+900x4" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="b"}', values: "0x4" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x4" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="b"}', values: "1x4" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "15x4" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="a"}', values: "1x4" }
+      - { series: 'aioelect_terms_ended_total{kind="election", name="shop", reason="released", instance="a"}', values: "0x4" }
+      - { series: 'aioelect_acquisitions_total{kind="lock", name="_locks", outcome="acquired", instance="a"}', values: "0+9000x4" }
+    promql_expr_test:
+      - expr: name:aioelect_leaders:count
+        eval_time: 1h
+        exp_samples: [{ labels: 'name:aioelect_leaders:count{kind="election", name="shop"}', value: 1 }]
+    alert_rule_test:
+      - { eval_time: 1h, alertname: AioelectNobodyLeads }
+      - { eval_time: 1h, alertname: AioelectNobodyLedYet }
+      - { eval_time: 1h, alertname: AioelectTwoLeaders }
+      - { eval_time: 1h, alertname: AioelectLockTaken }
+      - { eval_time: 1h, alertname: AioelectFlapping }
+      - { eval_time: 1h, alertname: AioelectReleaseAlreadyLost }
+      - { eval_time: 1h, alertname: AioelectRenewalsFailing }
+      - { eval_time: 1h, alertname: AioelectWorkOverrun }
+
+  - name: an alert fires if the leader is killed and no instance takes over
+    interval: 15s
+    input_series: # the leader is last scraped at 60 s, when its deadline is 72 s
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+15x4 stale" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="b"}', values: "0x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="b"}', values: "1x20" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="b"}', values: "15x20" }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: AioelectNobodyLeads } # 18 s without a leader, so a takeover may still happen
+      - eval_time: 105s # 33 s without a leader, which is more than two ttls
+        alertname: AioelectNobodyLeads
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: there has been no leader for 33s"
+              runbook: docs/operations/monitoring.md#nobody-leads
+
+  - name: with a ttl of one minute, a missing leader is reported after two minutes
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "48+15x4 108x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x24" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "60x24" }
+    alert_rule_test:
+      - { eval_time: 225s, alertname: AioelectNobodyLeads }
+      - eval_time: 240s
+        alertname: AioelectNobodyLeads
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: there has been no leader for 2m 12s"
+              runbook: docs/operations/monitoring.md#nobody-leads
+
+  - name: a missing leader is reported even if all instances have stopped
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+15x4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x4 stale" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "15x4 stale" }
+    alert_rule_test:
+      - eval_time: 120s
+        alertname: AioelectNobodyLeads
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: there has been no leader for 48s"
+              runbook: docs/operations/monitoring.md#nobody-leads
+
+  - name: no alert fires if a killed leader is replaced within the ttl
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+15x4 stale" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="b"}', values: "0x5 102+15x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="b"}', values: "1x26" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="b"}', values: "15x26" }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: AioelectNobodyLeads }
+      - { eval_time: 105s, alertname: AioelectNobodyLeads }
+      - { eval_time: 300s, alertname: AioelectNobodyLeads }
+      - { eval_time: 300s, alertname: AioelectTwoLeaders }
+
+  - name: an alert fires if no leader is ever elected, for example because the store is unreachable
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "0x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x20" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "15x20" }
+    alert_rule_test:
+      - { eval_time: 105s, alertname: AioelectNobodyLedYet }
+      - eval_time: 135s
+        alertname: AioelectNobodyLedYet
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: instances are campaigning, but none has been elected yet"
+              runbook: docs/operations/monitoring.md#nobody-leads
+
+  - name: an elector that only observes doesn't trigger the alerts for elections
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "0x40" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "0x40" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "0x40" }
+    alert_rule_test:
+      - { eval_time: 600s, alertname: AioelectNobodyLeads }
+      - { eval_time: 600s, alertname: AioelectNobodyLedYet }
+
+  - name: a partition without a leader is reported, although the rest of its group has one
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="partition", name="orders", partition="0"}', values: "12+15x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="partition", name="orders", partition="1"}', values: "12+15x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="partition", name="orders", partition="2"}', values: "12+15x4 72x15" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="0"}', values: "1x20" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="1"}', values: "1x20" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="2"}', values: "1x20" }
+      - { series: 'aioelect_ttl_seconds{kind="partition", name="orders"}', values: "15x20" }
+    alert_rule_test:
+      - { eval_time: 120s, alertname: AioelectTwoLeaders }
+      - eval_time: 120s
+        alertname: AioelectNobodyLeads
+        exp_alerts:
+          - exp_labels: { kind: partition, name: orders, partition: "2", severity: critical }
+            exp_annotations:
+              summary: "orders/2: there has been no leader for 48s"
+              runbook: docs/operations/monitoring.md#nobody-leads
+
+  - name: an alert fires if two instances remain leaders
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+15x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="b"}', values: "0x3 72+15x16" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x20" }
+    alert_rule_test:
+      - { eval_time: 105s, alertname: AioelectTwoLeaders }
+      - eval_time: 120s
+        alertname: AioelectTwoLeaders
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: 2 instances are leaders at the same time"
+              runbook: docs/operations/monitoring.md#two-leaders
+
+  - name: an alert fires if two workers behind one port are leaders
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a", pid="1"}', values: "12+15x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a", pid="2"}', values: "12+15x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "2x20" }
+    alert_rule_test:
+      - eval_time: 120s
+        alertname: AioelectTwoLeaders
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: critical }
+            exp_annotations:
+              summary: "shop: 2 instances are leaders at the same time"
+              runbook: docs/operations/monitoring.md#two-leaders
+
+  - name: a killed worker's last values don't count as a second leader
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a", pid="1"}', values: "12+15x4 72x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a", pid="2"}', values: "0x5 102+15x20" }
+      - { series: 'leader_election_is_leader{name="shop", instance="a"}', values: "1x5 2x20" } # as reported by prometheus-client's collector
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "2x26" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "15x26" }
+    alert_rule_test:
+      - { eval_time: 300s, alertname: AioelectTwoLeaders }
+      - { eval_time: 300s, alertname: AioelectNobodyLeads }
+
+  - name: a handover between two scrapes is not reported as two leaders
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "12+15x4 64x20" }
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="b"}', values: "0x3 72+15x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x24" }
+    alert_rule_test:
+      - { eval_time: 60s, alertname: AioelectTwoLeaders }
+      - { eval_time: 75s, alertname: AioelectTwoLeaders }
+      - { eval_time: 150s, alertname: AioelectTwoLeaders }
+
+  - name: a scrape interval longer than the ttl causes no false alert
+    interval: 1m
+    input_series:
+      - { series: 'aioelect_leads_until_timestamp_seconds{kind="election", name="shop", instance="a"}', values: "10+60x20" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x20" }
+      - { series: 'aioelect_ttl_seconds{kind="election", name="shop", instance="a"}', values: "15x20" }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: AioelectNobodyLeads }
+      - { eval_time: 645s, alertname: AioelectNobodyLeads }
+
+  - name: frequent changes of the leader count as flapping, but a busy lock does not
+    interval: 15s
+    input_series:
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="a"}', values: "0+0.25x80" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="b"}', values: "0+0.25x80" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "1x80" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="b"}', values: "1x80" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="gone"}', values: "0x40 1 stale" }
+      - { series: 'aioelect_acquisitions_total{kind="lock", name="_locks", outcome="acquired", instance="a"}', values: "0+100x80" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: AioelectFlapping
+        exp_alerts:
+          - exp_labels: { kind: election, name: shop, severity: warning }
+            exp_annotations:
+              summary: "shop: the leader has changed 20 times in 10 minutes"
+              runbook: docs/operations/monitoring.md#flapping
+
+  - name: a rolling deploy of four instances with several workers each does not count as flapping
+    interval: 15s
+    input_series: # the election and the partition each start 16 terms in four minutes
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="a"}', values: "0x0 1 2 3 4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="a"}', values: "4x4 stale" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="b"}', values: "0x4 1 2 3 4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="b"}', values: "4x8 stale" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="c"}', values: "0x8 1 2 3 4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="c"}', values: "4x12 stale" }
+      - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="d"}', values: "0x12 1 2 3 4 stale" }
+      - { series: 'aioelect_campaigns{kind="election", name="shop", instance="d"}', values: "4x16 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="a", pid="1"}', values: "0x0 15+15x3 stale" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="a"}', values: "1x4 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="b", pid="1"}', values: "0x4 75+15x3 stale" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="b"}', values: "1x8 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="c", pid="1"}', values: "0x8 135+15x3 stale" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="c"}', values: "1x12 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="d", pid="1"}', values: "0x12 195+15x3 stale" }
+      - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="d"}', values: "1x16 stale" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: AioelectFlapping }
+      - { eval_time: 4m, alertname: AioelectFlapping }
+      - { eval_time: 5m, alertname: AioelectFlapping }
