@@ -53,7 +53,7 @@ class Families(Collector):
 
     def _define_for_all_kinds(self) -> None:
         self.acquisitions = self._counter(
-            "aioelect_acquisitions", "Number of acquisitions that have succeeded or given up.", (*_LABELS, "outcome")
+            "aioelect_acquisitions", "Number of acquisitions that have ended, by outcome.", (*_LABELS, "outcome")
         )
         self.terms_ended = self._counter(
             "aioelect_terms_ended", "Number of terms that have ended.", (*_LABELS, "reason")
@@ -113,13 +113,15 @@ class Families(Collector):
         self.leads_until = self._per_process(
             LEADS_UNTIL, "When the latest term ended, or will end unless it is renewed.", _PARTITION_LABELS
         )
-        # Only elections have these three. Their prefix and their label are those of Kubernetes's leader election.
+        # Only elections have these three. Their prefix and their label follow Kubernetes's leader election.
         self.is_leader = self._gauge(IS_LEADER, IS_LEADER_HELP, ["name"])
         self.elected = self._counter(
             "leader_election_acquired", "Number of times that this instance was elected.", ["name"]
         )
         self.leader_renewal_failures = self._counter(
-            "leader_election_renewal_failure", "Number of a leader's renewals that failed or timed out.", ["name"]
+            "leader_election_renewal_failure",
+            "Number of a leader's renewals that failed, timed out or found the lock gone.",
+            ["name"],
         )
 
     def _define_for_jobs(self) -> None:

@@ -41,6 +41,6 @@ class Table(Generic[K, S]):
                 self._series[key] = self._create(key)
                 return self._series[key]
             self._shared = self._create_shared()
-        message = 'there are more than %d %s: further ones share the metrics label "%s", which has fewer metrics'
+        message = 'there are more than %d %s: further ones share the label "%s", and have no metrics of their own'
         logger.warning(message, _MAX_KEYS, self._what, OTHER)
         return self._shared
