@@ -8,7 +8,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from aioelect import Elector, FencedLock, Lease, LeaseLost, StoreRejected, StoreUnavailable, events
+from aioelect import Elector, FencedLock, Lease, LeaseLost, NotAcquired, StoreRejected, StoreUnavailable, events
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, ignore_cancellation
 
@@ -55,6 +55,37 @@ async def test_handover_reports_the_wait_but_no_failover(faults: Faults, lock: F
     asyncio.get_running_loop().call_later(3, previous.resign)
     await lock.acquire()
     assert [(round(event.waited), event.failover) for event in seen.of_type(events.Acquired)] == [(3, None)]
+
+
+@pytest.mark.parametrize("holder", ["this process", "another process"])
+@virtual_time
+async def test_acquisition_of_a_held_lock_is_reported_as_failed(faults: Faults, seen: Recorder, holder: str) -> None:
+    async with FencedLock(faults if holder == "this process" else Faults(faults), "a"):
+        with pytest.raises(NotAcquired) as caught:
+            await FencedLock(faults, "a", wait=1, listeners=[seen]).acquire()
+    assert seen == [events.AcquireFailed("a", "lock", caught.value)]
+
+
+@pytest.mark.parametrize("error", [StoreUnavailable, StoreRejected])
+@virtual_time
+async def test_acquisition_that_the_store_fails_is_reported_once(
+    faults: Faults, seen: Recorder, error: type[StoreUnavailable | StoreRejected]
+) -> None:
+    faults.fail_next(1000, error=error("a simulated failure"))
+    with pytest.raises(error) as caught:
+        await FencedLock(faults, "a", wait=1, listeners=[seen]).acquire()
+    assert seen.of_type(events.AcquireFailed) == [events.AcquireFailed("a", "lock", caught.value)]
+
+
+@pytest.mark.parametrize("holder", ["this process", "another process"])
+@virtual_time
+async def test_cancelled_acquisition_is_reported_as_failed(
+    faults: Faults, lock: FencedLock, seen: Recorder, holder: str
+) -> None:
+    async with FencedLock(faults if holder == "this process" else Faults(faults), "a"):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(lock.acquire(), 1)
+    assert [type(event.error) for event in seen.of_type(events.AcquireFailed)] == [asyncio.CancelledError]
 
 
 @virtual_time

@@ -377,7 +377,7 @@ async def test_release_reports_a_lock_that_was_already_lost(caplog: pytest.LogCa
         async with FencedLock(faults, "a", listeners=[seen.append]) as term:
             faults.fail_next(request="renew")
             await faults.lose(term)
-    assert isinstance(seen[-1], events.Ended) and isinstance(seen[-2], events.AlreadyLost)
+    assert [type(event) for event in seen[-2:]] == [events.AlreadyLost, events.Ended]
     assert "already been lost" in caplog.text
 
 

@@ -7,7 +7,8 @@ import subprocess
 import tempfile
 import urllib.parse
 import urllib.request
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,6 +19,7 @@ from support.wait import eventually_sync
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RULES = ROOT / "deploy" / "prometheus" / "aioelect.rules.yml"
+SCRAPE_INTERVAL = 30  # the longest interval that the rules allow
 
 
 def promtool(*args: str, cwd: Path | None = None) -> str:
@@ -25,6 +27,41 @@ def promtool(*args: str, cwd: Path | None = None) -> str:
     done = subprocess.run([find_program("promtool"), *args], cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def check_alerts(scrapes: Sequence[Mapping[str, str]], expected: Mapping[str, Sequence[str]]) -> None:
+    """Replay scrapes through the rules, and check the results of queries at the time of the last scrape.
+
+    Args:
+        scrapes: the text of each instance's metrics, for every `SCRAPE_INTERVAL` from the Unix time 0.
+        expected: for each query, the label sets that it must return, such as '{name="shop"}', each with the value 1.
+    """
+    queries = [
+        {
+            "expr": query,
+            "eval_time": f"{(len(scrapes) - 1) * SCRAPE_INTERVAL}s",
+            "exp_samples": [{"labels": labels, "value": 1} for labels in label_sets],
+        }
+        for query, label_sets in expected.items()
+    ]
+    interval = f"{SCRAPE_INTERVAL}s"
+    test = {"interval": interval, "input_series": _input_series(scrapes), "promql_expr_test": queries}
+    with tempfile.TemporaryDirectory(prefix="promtool-") as folder:
+        file = Path(folder) / "test.yml"
+        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]}))
+        promtool("test", "rules", str(file))
+
+
+def _input_series(scrapes: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
+    """Convert aioelect's series to promtool's notation. As in Prometheus, a missing series is stale at once."""
+    values: dict[str, list[str]] = defaultdict(lambda: ["stale"] * len(scrapes))
+    for step, instances in enumerate(scrapes):
+        for instance, text in instances.items():
+            for line in text.splitlines():
+                if line.startswith("aioelect_"):
+                    series, _, value = line.rpartition(" ")
+                    values[series.replace("{", f'{{instance="{instance}",', 1)][step] = value
+    return [{"series": series, "values": " ".join(each)} for series, each in values.items()]
 
 
 class Prometheus:
