@@ -2,6 +2,7 @@
 
 import threading
 from collections import OrderedDict
+from functools import partial
 
 from prometheus_client import Gauge
 
@@ -19,7 +20,9 @@ class Leadership:
         self._until = 0.0
         self._ttl = families.ttl.labels(kind, name)
         self._campaigns = families.campaigns.labels(kind, name, partition)
-        self._leads_since = families.leads_since.labels(kind, name, partition)
+        # This gauge is created by the first term, so that the alert for flapping doesn't count that term as a change. In
+        # a rolling deploy, one partition may pass through all of the new instances.
+        self._leads_since = partial(families.leads_since.labels, kind, name, partition)
         self._leads_until = families.leads_until.labels(kind, name, partition)
 
     def update(self, event: events.Event) -> None:
@@ -29,7 +32,7 @@ class Leadership:
                 self._ttl.set(event.ttl)
             case events.Acquired():
                 self._terms.add(event.term)
-                self._leads_since.set(clock.wall())
+                self._leads_since().set(clock.wall())
                 self._set_leads_until()
             case events.Renewed():
                 self._set_leads_until()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+from collections import Counter
 from contextlib import AsyncExitStack
 
 import pytest
@@ -119,9 +120,10 @@ async def rolling_deploy(*, partitions: int, keep_names: bool) -> list[dict[str,
         registries[instance] = Registry()
         listeners = [Metrics(registries[instance])]
         service = services[instance] = AsyncExitStack()
-        await service.enter_async_context(Elector(network, "billing", listeners=listeners).running(forever))
-        # A long ttl saves renewals. With this one, an instance still gets its share before the next one is replaced.
-        group = Partitions(network, "orders", count=partitions, ttl=24, listeners=listeners)
+        elector = Elector(network, "billing", shutdown_timeout=0, listeners=listeners)
+        await service.enter_async_context(elector.running(forever))
+        # With this timeout, each new instance is scraped while it waits for its partitions to be handed over.
+        group = Partitions(network, "orders", count=partitions, shutdown_timeout=10, listeners=listeners)
         await service.enter_async_context(group.running(forever))
 
     async def scrape() -> None:
@@ -144,7 +146,10 @@ async def rolling_deploy(*, partitions: int, keep_names: bool) -> list[dict[str,
 @pytest.mark.full
 @virtual_time
 async def test_rolling_deploy_with_256_partitions_fires_no_alert() -> None:
-    check_alerts(await rolling_deploy(partitions=256, keep_names=False), {HAS_FIRED: []})
+    scrapes = await rolling_deploy(partitions=256, keep_names=False)
+    campaigns = re.findall(r"^aioelect_campaigns{.*partition=\"(\d+)", "".join(scrapes[-1].values()), re.MULTILINE)
+    assert max(Counter(campaigns).values()) > 11  # a partition has passed through most of the new instances
+    check_alerts(scrapes, {HAS_FIRED: []})
 
 
 @pytest.mark.full

@@ -111,6 +111,15 @@ async def test_partitions_share_their_counters_and_have_their_own_gauges(registr
         assert registry.get("aioelect_acquisitions_total", name="eu:orders", outcome="acquired") == 3
 
 
+@virtual_time
+async def test_candidate_reports_no_start_time_before_its_first_term(registry: Registry) -> None:
+    store = MemoryStore()
+    async with Elector(Faults(store), "a").lead(), Elector(store, "a", listeners=[Metrics(registry)]):
+        await asyncio.sleep(1)
+        assert registry.get("aioelect_campaigns") == 1
+        assert not [sample for sample in registry.samples() if "leads_since" in sample.name]
+
+
 def test_refused_web_requests_are_counted_by_their_cause(each_mode: dict[str, str]) -> None:
     script = """
         from fastapi import FastAPI

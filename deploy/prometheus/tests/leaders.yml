@@ -234,13 +234,13 @@ tests:
       - { series: 'aioelect_campaigns{kind="election", name="shop", instance="c"}', values: "4x12 stale" }
       - { series: 'aioelect_acquisitions_total{kind="election", name="shop", outcome="acquired", instance="d"}', values: "0x12 1 2 3 4 stale" }
       - { series: 'aioelect_campaigns{kind="election", name="shop", instance="d"}', values: "4x16 stale" }
-      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="a", pid="1"}', values: "0x0 15+15x3 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="a", pid="1"}', values: "_x1 15+15x3 stale" }
       - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="a"}', values: "1x4 stale" }
-      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="b", pid="1"}', values: "0x4 75+15x3 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="b", pid="1"}', values: "_x5 75+15x3 stale" }
       - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="b"}', values: "1x8 stale" }
-      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="c", pid="1"}', values: "0x8 135+15x3 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="c", pid="1"}', values: "_x9 135+15x3 stale" }
       - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="c"}', values: "1x12 stale" }
-      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="d", pid="1"}', values: "0x12 195+15x3 stale" }
+      - { series: 'aioelect_leads_since_timestamp_seconds{kind="partition", name="orders", partition="7", instance="d", pid="1"}', values: "_x13 195+15x3 stale" }
       - { series: 'aioelect_campaigns{kind="partition", name="orders", partition="7", instance="d"}', values: "1x16 stale" }
     alert_rule_test:
       - { eval_time: 3m, alertname: AioelectFlapping }
