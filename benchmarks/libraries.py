@@ -25,7 +25,7 @@ import aioelect
 import aioelect.blocking
 import aioelect.stores
 
-if sys.version_info >= (3, 12):
+if sys.version_info >= (3, 14):
     from grelmicro.coordination import Lock as GrelmicroLock
     from grelmicro.providers.postgres import PostgresProvider
     from grelmicro.providers.redis import RedisProvider
@@ -189,17 +189,17 @@ LIBRARIES = {
     "python-redis-lock": _python_redis_lock,
 }
 
-if sys.version_info >= (3, 12):
+if sys.version_info >= (3, 14):
 
     @asynccontextmanager
     async def _grelmicro(port: int, tasks: int) -> AsyncIterator[MakeLock]:
-        async with _client(port, tasks) as client, RedisProvider.from_client(client).lock() as backend:
+        async with _client(port, tasks) as client, RedisProvider.from_client(client).lock_backend() as backend:
             # grelmicro's locks are meant to be declared once.
             yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
 
     @asynccontextmanager
     async def _grelmicro_postgres(url: str) -> AsyncIterator[MakeLock]:
-        async with PostgresProvider(url) as provider, provider.lock() as backend:
+        async with PostgresProvider(url) as provider, provider.lock_backend() as backend:
             yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
 
     LIBRARIES["grelmicro"] = _grelmicro
