@@ -27,6 +27,7 @@ import aioelect.stores
 
 if sys.version_info >= (3, 14):
     from grelmicro.coordination import Lock as GrelmicroLock
+    from grelmicro.coordination import LockBackend
     from grelmicro.providers.postgres import PostgresProvider
     from grelmicro.providers.redis import RedisProvider
 
@@ -191,16 +192,19 @@ LIBRARIES = {
 
 if sys.version_info >= (3, 14):
 
+    def _grelmicro_locks(backend: LockBackend) -> MakeLock:
+        """Create each lock once, as grelmicro intends. Reading its settings from the environment would take 2 ms."""
+        return cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl, env_load=False))
+
     @asynccontextmanager
     async def _grelmicro(port: int, tasks: int) -> AsyncIterator[MakeLock]:
         async with _client(port, tasks) as client, RedisProvider.from_client(client).lock_backend() as backend:
-            # grelmicro's locks are meant to be declared once.
-            yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
+            yield _grelmicro_locks(backend)
 
     @asynccontextmanager
     async def _grelmicro_postgres(url: str) -> AsyncIterator[MakeLock]:
         async with PostgresProvider(url) as provider, provider.lock_backend() as backend:
-            yield cache(lambda name, ttl: GrelmicroLock(name, backend=backend, lease_duration=ttl))
+            yield _grelmicro_locks(backend)
 
     LIBRARIES["grelmicro"] = _grelmicro
     POSTGRES_LIBRARIES["grelmicro"] = _grelmicro_postgres
