@@ -55,7 +55,10 @@ def many_jobs(quick: bool) -> Rows:
 
     Each of 3 instances has all the jobs, and the default concurrency of 100. The server is 1 ms away. The jobs do
     nothing, and are due 50 s after the instances start. After the runs, the instances are idle for one ttl, and then
-    their memory growth is measured.
+    their memory growth is measured. Each job then has one run in its history, which can hold 20.
+
+    A job can run as soon as it has a record in the store. The start is complete when the instances have also reassigned
+    the jobs at the end of their probation, so it takes at least 16.5 s, even with few jobs.
     """
     count, start_up, limit, idle = (50, 3, 5, 0.2) if quick else (10_000, 50, 60, TTL)
     requests = RawValue(c_longlong)
@@ -82,10 +85,13 @@ def many_jobs(quick: bool) -> Rows:
         for _ in range(3):
             stack.enter_context(in_background(partial(instance, port, due)))
         at_start, busy_for = 0, 0.0
+        recorded_in = 0.0
         while (left := due - time.time()) > 0.5:
             time.sleep(0.4)
             if requests.value - at_start > 50:  # far more than idle instances send
                 busy_for = start_up - left
+            if server.call("DBSIZE") < count:  # nearly all keys are the records of jobs
+                recorded_in = start_up - left
             at_start = requests.value
         while not all(runs) and time.time() < due + limit:
             time.sleep(0.2)
@@ -103,6 +109,7 @@ def many_jobs(quick: bool) -> Rows:
     yield "jobs that ran exactly once", f"{list(runs).count(1):,} of {count:,}"
     yield "delay: median, p99, longest", ", ".join(f"{percentile(started, percent):.1f} s" for percent in (50, 99, 100))
     yield "memory of an instance", f"{growth / 2**20:.0f} MiB, or {growth / count / 1024:.1f} KiB per job"
+    yield "time until every job has a record", f"{recorded_in:.0f} s"
     yield "time to start all instances", f"{busy_for:.0f} s"
     yield "requests to start all instances", f"{at_start / count:.1f} per job"
     yield "requests per run", f"{(after_runs - at_start) / count:.1f}"
