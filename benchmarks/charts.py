@@ -48,6 +48,25 @@ def waits(times: Mapping[str, Sequence[float]]) -> Chart:
     return _render("waits", figure)
 
 
+def waiters(
+    sizes: Sequence[int], requests: Mapping[str, Sequence[float]], commands: Mapping[str, Sequence[float]]
+) -> Chart:
+    """Draw each library's requests and commands in scripts against the number of instances, on the same scale."""
+    figure = Figure(figsize=(8, 3.4), layout="constrained")
+    left, right = figure.subplots(1, 2, sharey=True)
+    panels = (left, "Requests per handover", requests), (right, "Commands in scripts per handover", commands)
+    for axes, title, series in panels:
+        for library, values in series.items():
+            axes.plot(sizes, values, marker="o", clip_on=False, **_style(library))
+        axes.set(title=title, xlabel="Instances that compete for one lock", xscale="log")
+        axes.set_xticks(sizes, [f"{size:,}" for size in sizes])
+        axes.minorticks_off()
+        axes.grid(alpha=0.3)
+    left.set_ylim(bottom=0)
+    left.legend(loc="upper left")
+    return _render("waiters", figure)
+
+
 def _style(library: str) -> dict[str, object]:
     return {"label": library, "color": _COLORS[library], "linewidth": 2.5 if library == "aioelect" else 1.2}
 

@@ -11,7 +11,19 @@ from importlib.metadata import version
 from pathlib import Path
 
 import aioelect
-from benchmarks import cost, fleet, kubernetes, latency, overload, renewals, rounds, scheduler, service, throughput
+from benchmarks import (
+    cost,
+    fleet,
+    kubernetes,
+    latency,
+    overload,
+    renewals,
+    rounds,
+    scheduler,
+    service,
+    throughput,
+    waiters,
+)
 from benchmarks.harness import Chart, Rows
 from benchmarks.libraries import LIBRARIES
 from support.programs import find_program
@@ -35,6 +47,7 @@ CASES: dict[str, Callable[[bool], Rows]] = {
     "handover": latency.hand_over,
     "takeover": latency.take_over,
     "idle": cost.idle,
+    "waiters": waiters.waiters,
     "held": cost.held,
     "renewals": renewals.renewals,
     "growth": cost.growth,
@@ -65,6 +78,8 @@ def main() -> None:
         parser.error(f"unknown cases: {' '.join(unknown)}")
     if args.write and args.quick:
         parser.error("--write can't publish a quick run")
+    if args.write and "grelmicro" not in LIBRARIES:
+        parser.error("--write needs Python 3.14 for grelmicro: run `make servers`, and delete .venv-bench")
     names = args.cases or list(CASES)
     for name in [name for name in names if name in PROGRAMS]:
         try:
@@ -95,7 +110,7 @@ def _introduction() -> str:
         rounds.METHOD,
     ]
     if "grelmicro" not in LIBRARIES:
-        lines.append("**grelmicro is left out: it needs Python 3.12.** Run `make servers`, and delete `.venv-bench`.\n")
+        lines.append("**grelmicro is left out: it needs Python 3.14.** Run `make servers`, and delete `.venv-bench`.\n")
     return "\n".join(lines)
 
 
