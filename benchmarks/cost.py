@@ -58,7 +58,7 @@ async def _count_commands(library: str, port: int, ttl: int, seconds: float) -> 
 
     count = 0
     async with Redis(host=HOST, port=port, socket_timeout=None) as redis, connect(library, port) as lock:
-        async with lock("idle", ttl if library == "aioelect" else 1000):  # the other libraries don't renew
+        async with lock("idle", ttl if library == "aioelect" else 1000):  # the others don't renew by default
             holder = {client["addr"] for client in await redis.client_list()}
             waiter = asyncio.create_task(wait())
             await asyncio.sleep(0.5)

@@ -22,8 +22,9 @@ def overload(quick: bool) -> Rows:
     """Overload.
 
     While one lock is held, a burst of tasks starts at the same time. Each task acquires and releases its own lock, with
-    a ttl of 15 s. Any exception counts as a failure, for example when a lock expires before its release. The other
-    libraries don't renew locks, so their held lock has a ttl that outlasts the burst. Each burst is measured once.
+    a ttl of 15 s. Any exception counts as a failure, for example when a lock expires before its release. By default,
+    the other libraries don't renew locks, so their held lock has a ttl that outlasts the burst. Each burst is measured
+    once.
     """
     sizes = [100, 500] if quick else [1000, 5000, 20_000, 50_000]
     rates: dict[str, list[float]] = {library: [] for library in CLOSEST}
