@@ -1,4 +1,4 @@
-"""examples/tenants.py."""
+"""examples/tenant_schedules.py."""
 
 import sqlite3
 from contextlib import closing
@@ -20,7 +20,7 @@ async def test_jobs_are_kept_in_sync_with_the_table(shell: Shell, server: Server
     with closing(sqlite3.connect(tmp_path / "tenants.db", timeout=30, isolation_level=None)) as db:
         db.execute("CREATE TABLE tenants (id TEXT PRIMARY KEY, cron TEXT NOT NULL)")
         db.execute("INSERT INTO tenants VALUES ('acme', '* * * * * *'), ('bolt', '@yearly'), ('typo', 'often')")
-        instances = [shell.example("tenants.py", EVERY="0.2") for _ in range(2)]
+        instances = [shell.example("tenant_schedules.py", EVERY="0.2") for _ in range(2)]
         for instance in instances:
             await instance.says("ignored the row of typo")
         await eventually(lambda: len(reports("acme")) >= 2, PATIENCE)

@@ -1,6 +1,6 @@
 """Send each tenant a report on its own schedule. Every instance reads the schedules from a database table.
 
-    python examples/tenants.py [tenants.db]
+    python examples/tenant_schedules.py [tenants.db]
 
 This needs the `cron` extra. Start the program in two terminals, and change the table in a third terminal. Each report
 is sent by one instance.
