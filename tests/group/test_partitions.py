@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aioelect import ConfigurationError, Partition, Partitions, StoreUnavailable, UsageError
+from aioelect import ConfigurationError, Elector, Partition, Partitions, StoreRejected, StoreUnavailable, UsageError
 from aioelect.stores import Claim
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, ignore_cancellation, stopwatch
@@ -348,3 +348,57 @@ async def test_no_partition_is_declined_after_a_long_outage(caplog: pytest.LogCa
         faults.heal()
         await asyncio.sleep(30)
         assert len(group.busy) == 12 and "keeps failing here" not in caplog.text
+
+
+@virtual_time
+async def test_holders_are_listed_by_number_without_joining_the_group() -> None:
+    async with Group() as group:
+        members = [await group.join(count=4) for _ in range(2)]
+        await asyncio.sleep(30)
+        tokens = {partition.number: partition.term.token for member in members for partition in member.held}
+        *held, free = await Partitions(group.store, "a", count=5).holders()
+        assert [holder and holder.token for holder in held] == [tokens[number] for number in range(4)]
+        assert free is None
+
+
+@virtual_time
+async def test_holders_repeats_a_read_that_has_failed_once() -> None:
+    faults = Faults(MemoryStore())
+    partitions = Partitions(faults, "a", count=1)
+    faults.fail_next(2)
+    with pytest.raises(StoreUnavailable):
+        await partitions.holders()
+    faults.fail_next(1)
+    assert await partitions.holders() == [None]
+
+
+@virtual_time
+async def test_holders_ends_its_other_reads_when_one_fails() -> None:
+    class HangingStore(MemoryStore):
+        async def holder(self, name: str, *, timeout: float) -> None:
+            reading.add(name)
+            try:
+                await asyncio.sleep(1 if name.endswith(":0") else 3600)
+                raise StoreRejected("no permission")
+            finally:
+                reading.remove(name)
+
+    reading: set[str] = set()
+    elapsed = stopwatch()
+    with pytest.raises(StoreRejected):
+        await Partitions(HangingStore(), "a", count=4).holders()
+    assert not reading
+    assert elapsed() == 1
+
+
+@virtual_time
+async def test_many_calls_of_holders_do_not_delay_an_election() -> None:
+    faults = Faults(MemoryStore())
+    faults.delay(0.5)
+    pages = asyncio.gather(*(Partitions(faults, "a", count=1000).holders() for _ in range(3)))
+    await asyncio.sleep(0.1)
+    elapsed = stopwatch()
+    async with Elector(faults, "b").lead():
+        assert elapsed() < 5
+        assert not pages.done()
+    await pages
