@@ -1,0 +1,199 @@
+"""The printed code of docs/guides/recipes.md does what the page says, also under the faults that threaten it most."""
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import Elector, FencedLock, LeaseLost, NotAcquired, blocking
+from aioelect.testing import Faults, MemoryStore, virtual_time
+from support.commands import PATIENCE
+from support.guides import load_block, read_block
+from support.postgres import Postgres
+from support.processes import Child
+from support.servers import Server
+from support.virtual import forever
+from support.wait import eventually
+
+PAGE = "recipes.md"
+REDIS_URL = "redis://localhost"
+POSTGRES_URL = "postgresql://localhost/app"
+
+
+def test_no_second_migration_starts_after_the_database_has_restarted(make_postgres: Callable[..., Postgres]) -> None:
+    database = make_postgres()
+    code = read_block(PAGE, "def start_up(", {POSTGRES_URL: database.url})
+    impatient = load_block(PAGE, "start_up", {POSTGRES_URL: database.url, "wait=3600": "wait=0"})
+    patient = load_block(PAGE, "start_up", {POSTGRES_URL: database.url})
+    migrate = Mock()
+    with Child(code + "start_up(lambda: (emit(migrating=True), input()))\nemit(started=True)") as first:
+        first.expect_sync(PATIENCE, migrating=True)
+        database.crash()
+        database.start()
+        assert "automatic recovery" in database.log
+        with pytest.raises(NotAcquired):
+            impatient.start_up(migrate)
+        first.send()
+        first.expect_sync(PATIENCE, started=True)
+        patient.start_up(migrate)
+    blocking.close(database.url)
+    migrate.assert_called_once()
+
+
+def test_weekly_work_is_repeated_only_after_a_failure(server: Server) -> None:
+    once_a_week = load_block(PAGE, "once_a_week", {REDIS_URL: server.url, "weekly-report": "repeated"}).once_a_week
+    with pytest.raises(OSError, match="no mail server"):
+        once_a_week(Mock(side_effect=OSError("no mail server")))
+    send_report = Mock()
+    for _ in range(2):
+        once_a_week(send_report)
+    send_report.assert_called_once()
+
+
+def weekly_instance(server: Server, send_report: str = "emit(sent=True)") -> Child:
+    """Return a process that calls the recipe once. `send_report` is the expression that the recipe evaluates."""
+    code = read_block(PAGE, "def once_a_week(", {REDIS_URL: server.url})
+    return Child(code + f"once_a_week(lambda: {send_report})\nemit(done=True)")
+
+
+def new_instance_sends_the_report(server: Server) -> bool:
+    with weekly_instance(server) as instance:
+        instance.expect_sync(PATIENCE, done=True)
+        return instance.find(sent=True) is not None
+
+
+@pytest.mark.full
+async def test_weekly_work_is_skipped_after_a_crash(server: Server) -> None:
+    with weekly_instance(server, "os.kill(os.getpid(), 9)") as crashing:
+        assert await crashing.exited(PATIENCE) == -signal.SIGKILL
+    assert not new_instance_sends_the_report(server)
+
+
+@pytest.mark.full
+def test_weekly_work_is_repeated_after_a_loss_of_data(own_server: Server) -> None:
+    assert new_instance_sends_the_report(own_server)
+    assert not new_instance_sends_the_report(own_server)
+    own_server.restart(keep_data=False)
+    assert new_instance_sends_the_report(own_server)
+
+
+class Cache:
+    """The cache recipe as one process runs it. It counts its reads, so that a test knows when requests are waiting."""
+
+    def __init__(self, redis: Redis, ttl: float = 15) -> None:
+        self.reads = 0
+        self._redis = redis
+        replacements = {"Redis()": "None", "redis.get(": "counted_get(", "wait=30": f"wait=30, ttl={ttl}"}
+        self._recipe: ModuleType = load_block(PAGE, "cached", replacements)
+        vars(self._recipe).update(redis=redis, counted_get=self._get)
+
+    def request(self, load: Callable[[], Awaitable[object]]) -> asyncio.Task[bytes]:
+        return asyncio.create_task(self._recipe.cached("prices", load))
+
+    async def _get(self, key: str) -> object:
+        value = await self._redis.get(key)
+        self.reads += 1
+        return value
+
+
+async def test_value_is_computed_once_across_processes(server: Server, connect: Callable[..., Redis]) -> None:
+    async def load() -> bytes:
+        loads.append(1)
+        await eventually(lambda: all(cache.reads for cache in caches), PATIENCE)
+        return b"42"
+
+    loads: list[int] = []
+    caches = [Cache(connect(server)) for _ in range(3)]
+    assert await asyncio.gather(*(cache.request(load) for cache in caches)) == [b"42"] * 3
+    assert len(loads) == 1
+
+
+async def test_waiting_requests_share_the_error_of_a_source_that_is_down(redis: Redis) -> None:
+    async def load() -> bytes:
+        loads.append(1)
+        await eventually(lambda: cache.reads > 20, PATIENCE)  # one read per request, and one under the lock
+        raise error
+
+    loads: list[int] = []
+    error = OSError("the source is down")
+    cache = Cache(redis)
+    assert await asyncio.gather(*(cache.request(load) for _ in range(20)), return_exceptions=True) == [error] * 20
+    assert len(loads) == 1
+    assert await cache.request(AsyncMock(return_value=b"42")) == b"42"
+
+
+async def test_load_outlives_the_request_that_started_it(redis: Redis) -> None:
+    async def load() -> bytes:
+        loads.append(1)
+        await eventually(lambda: cache.reads > 2, PATIENCE)  # the second request has missed the cache
+        return b"42"
+
+    loads: list[int] = []
+    cache = Cache(redis)
+    first = cache.request(load)
+    await eventually(lambda: loads, PATIENCE)
+    first.cancel()
+    assert await cache.request(load) == b"42"
+    assert first.cancelled()
+    assert len(loads) == 1
+
+
+@pytest.mark.full
+async def test_next_request_loads_again_after_the_lock_was_lost(redis: Redis) -> None:
+    async def load() -> None:
+        assert await redis.delete("aioelect:{cache:prices}")
+        await forever()
+
+    cache = Cache(redis, ttl=3)
+    with pytest.raises(LeaseLost):
+        await cache.request(load)
+    assert await cache.request(AsyncMock(return_value=b"42")) == b"42"
+
+
+@pytest.mark.parametrize(
+    "failing_check",
+    [AsyncMock(return_value=False), AsyncMock(side_effect=OSError), forever],
+    ids=["returns false", "raises", "hangs"],
+)
+@virtual_time
+async def test_instance_gives_way_until_its_readiness_check_passes_again(
+    failing_check: Callable[[], Awaitable[bool]],
+) -> None:
+    async def check() -> bool:
+        return is_healthy or await failing_check()
+
+    is_healthy = True
+    store = MemoryStore()
+    elector = Elector(Faults(store), "a")
+    leading = asyncio.create_task(load_block(PAGE, "lead_while").lead_while(check, elector, forever))
+    await asyncio.sleep(20)
+    assert elector.is_leader
+    async with Elector(Faults(store), "a") as other:
+        is_healthy = False
+        await asyncio.sleep(20)
+        assert other.is_leader
+    is_healthy = True
+    await asyncio.sleep(20)
+    assert elector.is_leader
+    leading.cancel()
+    await asyncio.wait([leading])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("lock_url", "is_excluded"), [(None, False), ("sqlite:///locks.db", True)])
+async def test_second_worker_is_excluded_only_if_a_store_is_configured(
+    lock_url: str | None, is_excluded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    code = read_block(PAGE, "LOCK_URL", {'print("changing the stock")': "emit(inside=True); input()"})
+    with Child(code, env={"LOCK_URL": lock_url} if lock_url else {}) as worker:
+        await worker.expect(PATIENCE, inside=True)
+        term = await FencedLock(lock_url or "memory://", "stock").try_acquire()
+        assert (term is None) == is_excluded
+        if term:
+            await term.release()
