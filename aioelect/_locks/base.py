@@ -165,6 +165,9 @@ class BaseLock:
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         """Decorate an async function, so that each call holds the lock.
 
+        Put this decorator directly above the `async def`. Above a decorator that registers the function, such as a
+        route's `@app.post()`, it locks nothing, because the framework calls the function that it has registered.
+
         Raises:
             ConfigurationError: the function is synchronous, or is a generator.
         """

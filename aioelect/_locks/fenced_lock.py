@@ -16,6 +16,8 @@ class FencedLock(ExclusiveLock):
     Fencing tokens follow Martin Kleppmann, "How to do distributed locking" (2016). Durations are given in seconds or as
     a timedelta.
 
+    As a decorator, the lock belongs directly above the `async def`. Above a route's decorator, it locks nothing.
+
     Args:
         store: a URL, a `redis.asyncio` client (one server, Sentinel or Cluster), or a store from `aioelect.stores`.
         name: the name of the lock: 1 to 200 bytes, without braces or control characters. It must not begin with

@@ -51,6 +51,9 @@ class SqliteGuard:
         If the connection is in a transaction, the update is part of that transaction. Otherwise it is committed
         immediately.
 
+        Only the token is checked, so the row is still updated after the term has been released or lost, as long as no
+        newer holder has written it. In contrast, `transaction()` raises once the term has ended.
+
         Args:
             term: the term, or an integer token received from another service.
             table: the name of the table.
