@@ -112,7 +112,8 @@ class BaseLock:
         event loop ends, and a warning is logged.
 
         The lock is not reentrant. A second call in the same task waits for the first term to end, because that term may
-        have been passed to another task. If there is no limit on the wait, a warning is logged after one ttl.
+        have been passed to another task. So does a call in a child task of the holder. If there is no limit on the
+        wait, a warning is logged after one ttl.
 
         Raises:
             NotAcquired: the lock was held by others for the whole `wait`.
@@ -147,7 +148,17 @@ class BaseLock:
             return None
 
     async def __aenter__(self) -> Term:
-        """Acquire the lock as `acquire()` does. If the lock is lost, the block is cancelled."""
+        """Acquire the lock as `acquire()` does. If the lock is lost, the block is cancelled.
+
+        A generator that yields inside the block holds the lock until it is closed, so iterate over it inside
+        `contextlib.aclosing()`. If the task that entered the block fails or is cancelled without closing the generator,
+        a warning is logged, and the lock is left to expire. If that task ends normally, the lock stays held, because
+        another task may continue the generator, as happens with pytest fixtures and `wait_for(anext(...))`. The other
+        task is not cancelled if the lock is lost, so the generator should call `term.check()` before each write.
+
+        Generators may share a lock object only if the `async with` statement is in the generator itself. If a helper
+        function enters the block for a generator, a shared object may release another block's lock or permit.
+        """
         self._client.check_named()
         return (await self._blocks.enter(current_task(), calling_generator(), self._client.wait)).term.public
 

@@ -68,7 +68,7 @@ def is_running(pid: int) -> bool:
 async def test_cancellation_ends_a_program_and_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     pids.touch()
-    run_program = load_block("locks.md", "run_program").run_program
+    run_program = load_block("recipes.md", "run_program").run_program
     running = asyncio.create_task(run_program("sh", "-c", f"sleep 60 & echo $$ $! > {pids}; wait"))
     program, child = map(int, (await eventually(pids.read_text, 30)).split())
     assert is_running(child)
@@ -82,7 +82,7 @@ async def test_cancellation_ends_a_program_and_its_children(tmp_path: Path) -> N
 
 
 async def test_failure_of_a_program_is_raised() -> None:
-    run_program = load_block("locks.md", "run_program").run_program
+    run_program = load_block("recipes.md", "run_program").run_program
     await run_program("true")
     with pytest.raises(CalledProcessError):
         await run_program("false")
@@ -109,7 +109,7 @@ class Poller:
 @virtual_time
 async def test_tasks_of_a_library_end_with_the_term_and_start_with_the_next(end: str) -> None:
     store, poller = Faults(MemoryStore()), Poller()
-    async with Elector(store, "bot").running(partial(load_block("locks.md", "poll").poll, poller)) as elector:
+    async with Elector(store, "bot").running(partial(load_block("recipes.md", "poll").poll, poller)) as elector:
         term = await elector.wait_elected()
         await asyncio.sleep(1)
         if end == "resignation":
