@@ -35,6 +35,10 @@ class KubernetesStore(CasStore):
     The account needs the verbs `get`, `create`, `update` and `watch` on Leases. To list the locks, it also needs the
     verb `list`.
 
+    If you pass a client itself, the store can't replace its dead connections, so a network fault is more likely to cost
+    a lock. Don't pass `lambda: client`, because the store closes every client that a function returns. Don't pass a
+    client with `http2=True`, which fails after about 100 watches.
+
     Args:
         client: a function that returns a new `lightkube.AsyncClient`. The store calls the function once per event
             loop, and again if a client stops responding, and it closes these clients. You can also pass an existing

@@ -3,6 +3,9 @@
 The slot map tells which node serves each hash slot. redis-py would block the event loop while it builds an entry for
 each of the 16,384 slots, so we keep the ranges. MOVED and ASK redirections are followed here too, because redis-py's
 cluster client would also retry failed requests, and only `aioelect._core` may retry.
+
+After a request to a master of a cluster has failed, the next requests for that master first wait for a new slot map,
+for up to 0.5 s. A retry therefore reaches the new master after a failover.
 """
 
 import random
