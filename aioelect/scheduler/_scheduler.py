@@ -36,6 +36,18 @@ class Scheduler(JobControl, Service):
     the request. After such an error, or after a cancellation, the change may still take effect. Durations are given in
     seconds or as a timedelta.
 
+    If the store can't send notifications, as behind PgBouncer, an idle instance polls the records of its jobs, at about
+    four per second. A requested run or a `resume()` can then be late by two seconds, or by one second for every four
+    jobs if that is longer: 75 seconds with 300 jobs. A `cancel()`, or the attempt after a failed one, is late by at
+    most one ttl. Other scheduled runs and `pause()` are not affected. If such a store loses data, the runs of the last
+    polling cycle may be repeated. MySQL and SQLite poll all records with one query, and have no such delay.
+
+    If the store is so slow that starting a run takes 3 seconds, a warning is logged. A frozen Redis Cluster shard with
+    hundreds of jobs can delay the others for minutes.
+
+    If the store rejects the list of job names, as Kubernetes does above 256 KiB, the jobs still run, but `status()` and
+    `list_jobs()` omit them. `health().problems` gives the reason.
+
     Args:
         store: a URL, a Redis client, or a store that supports records.
         name: the name of the scheduler. Instances that use the same name share their jobs.
