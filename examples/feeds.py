@@ -12,6 +12,8 @@ Then change the tenants or kill an instance, and ask any instance who serves whi
     curl -X DELETE localhost:8000/tenants/acme
     curl localhost:8001/status
 
+A frozen instance keeps its sockets open, so the provider may see a second feed until that instance resumes.
+
 Environment variables: REDIS_URL; UPSTREAM_PORT (default 8000); COUNT (16), the number of partitions; TTL (15) and
 EVERY (2), in seconds.
 """

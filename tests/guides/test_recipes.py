@@ -88,7 +88,7 @@ class Cache:
     def __init__(self, redis: Redis, ttl: float = 15) -> None:
         self.reads = 0
         self._redis = redis
-        replacements = {"Redis()": "None", "redis.get(": "counted_get(", "wait=30": f"wait=30, ttl={ttl}"}
+        replacements = {"redis.get(": "counted_get(", "wait=30": f"wait=30, ttl={ttl}"}
         self._recipe: ModuleType = load_block(PAGE, "cached", replacements)
         vars(self._recipe).update(redis=redis, counted_get=self._get)
 
@@ -111,6 +111,14 @@ async def test_value_is_computed_once_across_processes(server: Server, connect: 
     caches = [Cache(connect(server)) for _ in range(3)]
     assert await asyncio.gather(*(cache.request(load) for cache in caches)) == [b"42"] * 3
     assert len(loads) == 1
+
+
+async def test_stampede_does_not_exhaust_the_connections(server: Server) -> None:
+    recipe = load_block(PAGE, "cached", {REDIS_URL: server.url})
+    load = AsyncMock(return_value=b"42")
+    async with recipe.redis:
+        assert await asyncio.gather(*(recipe.cached("prices", load) for _ in range(300))) == [b"42"] * 300
+    load.assert_called_once()
 
 
 async def test_waiting_requests_share_the_error_of_a_source_that_is_down(redis: Redis) -> None:
@@ -155,10 +163,24 @@ async def test_next_request_loads_again_after_the_lock_was_lost(redis: Redis) ->
     assert await cache.request(AsyncMock(return_value=b"42")) == b"42"
 
 
+async def hang_in_cleanup() -> None:
+    """Like asyncpg, which waits for its server after a cancellation."""
+    try:
+        await forever()
+    finally:
+        await forever()
+
+
 @pytest.mark.parametrize(
     "failing_check",
-    [AsyncMock(return_value=False), AsyncMock(side_effect=OSError), forever],
-    ids=["returns false", "raises", "hangs"],
+    [
+        AsyncMock(return_value=False),
+        AsyncMock(side_effect=OSError),
+        AsyncMock(side_effect=asyncio.CancelledError),
+        forever,
+        hang_in_cleanup,
+    ],
+    ids=["returns false", "raises", "is cancelled", "hangs", "hangs in its cleanup"],
 )
 @virtual_time
 async def test_instance_gives_way_until_its_readiness_check_passes_again(

@@ -91,24 +91,27 @@ async def test_failure_of_a_program_is_raised() -> None:
 class Poller:
     """Like aiogram's dispatcher, this leaves its own task running if `start_polling()` is cancelled."""
 
-    def __init__(self) -> None:
+    def __init__(self, stops_in: float) -> None:
         self.tasks: list[asyncio.Task[None]] = []
+        self._stops_in = stops_in
 
     async def start_polling(self) -> None:
         self.tasks.append(asyncio.create_task(forever()))
         await asyncio.wait(self.tasks[-1:])
 
     async def stop_polling(self) -> None:
-        if self.tasks[-1].done():
+        task = self.tasks[-1]
+        if task.done():
             raise RuntimeError("polling is not started")
-        await asyncio.sleep(0.1)
-        self.tasks[-1].cancel()
+        await asyncio.sleep(self._stops_in)
+        task.cancel()
 
 
-@pytest.mark.parametrize("end", ["resignation", "loss", "failure"])
+@pytest.mark.parametrize(("end", "stops_in"), [("resignation", 0.1), ("loss", 0.1), ("loss", 3), ("failure", 0.1)])
 @virtual_time
-async def test_tasks_of_a_library_end_with_the_term_and_start_with_the_next(end: str) -> None:
-    store, poller = Faults(MemoryStore()), Poller()
+async def test_tasks_of_a_library_end_with_the_term_and_start_with_the_next(end: str, stops_in: float) -> None:
+    store = Faults(MemoryStore())
+    poller = Poller(stops_in)
     async with Elector(store, "bot").running(partial(load_block("recipes.md", "poll").poll, poller)) as elector:
         term = await elector.wait_elected()
         await asyncio.sleep(1)
