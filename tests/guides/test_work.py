@@ -100,11 +100,10 @@ class Poller:
         await asyncio.wait(self.tasks[-1:])
 
     async def stop_polling(self) -> None:
-        task = self.tasks[-1]
-        if task.done():
+        if self.tasks[-1].done():
             raise RuntimeError("polling is not started")
         await asyncio.sleep(self._stops_in)
-        task.cancel()
+        self.tasks[-1].cancel()
 
 
 @pytest.mark.parametrize(("end", "stops_in"), [("resignation", 0.1), ("loss", 0.1), ("loss", 3), ("failure", 0.1)])
