@@ -84,7 +84,7 @@ async def test_cancelled_acquisition_is_reported_as_failed(
 ) -> None:
     async with FencedLock(faults if holder == "this process" else Faults(faults), "a"):
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(lock.acquire(), 1)
+            await asyncio.wait_for(asyncio.create_task(lock.acquire()), 1)
     assert [type(event.error) for event in seen.of_type(events.AcquireFailed)] == [asyncio.CancelledError]
 
 
