@@ -142,7 +142,7 @@ class ClusterRouter(Router):
     async def _map_slots(self) -> None:
         addresses = sorted(self._seeds.addresses())
         random.shuffle(addresses)  # don't keep asking the same node, which may be partitioned and have a stale map
-        _, ranges = await first_response(addresses, self._ask_for_map)
+        ranges = await first_response(addresses, self._ask_for_map)
         self._seeds.update({node for nodes in ranges.values() for node in nodes})
         self._starts = sorted(ranges)
         self._owners = [ranges[start][0] for start in self._starts]
