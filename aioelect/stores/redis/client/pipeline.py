@@ -6,15 +6,15 @@ ready first: the silent connection, when its reply arrives, or the new connectio
 
     CONNECTING --> READY <--> SILENT
 
-A connection becomes RETIRED when the server reports that it is now a replica, or when its host name has passed to
-another server, and then gets no new requests. A connection can move from any state to CLOSED.
+A connection becomes RETIRED when the server refuses writes as a former master would, or when its host name has passed
+to another server, and then gets no new requests. A connection can move from any state to CLOSED.
 """
 
 import asyncio
 import enum
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import InvalidResponse, ResponseError
@@ -23,6 +23,8 @@ from aioelect._util.tasks import spawn
 from aioelect.stores.redis.client.connector import CONNECT_TIMEOUT
 from aioelect.stores.redis.client.transport import Command, pack, transport_for
 from aioelect.stores.redis.errors import CLOSED, TIMEOUT, Failure, failure_of
+
+RECONNECT_INTERVAL = 5.0  # a fleet must not flood a server that refuses writes with handshakes
 
 _SILENT_AFTER = 1 / 4  # a connection is silent if no reply arrives within this fraction of a request's timeout
 _MAX_CONNECTIONS = 4
@@ -58,10 +60,24 @@ class _Request:
 
 
 class Pipeline:
-    """Chooses a connection for each request, and enforces all timeouts with one timer."""
+    """Chooses a connection for each request, and enforces all timeouts with one timer.
 
-    def __init__(self, make_connection: Callable[[], AbstractConnection]) -> None:
+    Args:
+        refusals: the reasons of the error replies after which the address may lead to another server.
+        on_reconnected: called when another connection has become ready after such a reply.
+    """
+
+    def __init__(
+        self,
+        make_connection: Callable[[], AbstractConnection],
+        refusals: Container[str],
+        on_reconnected: Callable[[], None],
+    ) -> None:
         self._make_connection = make_connection
+        self._refusals = refusals
+        self._on_reconnected = on_reconnected
+        self._was_refused = False
+        self._may_reconnect_at = -math.inf
         self._loop = asyncio.get_running_loop()
         self._connections: list[_Connection] = []  # the oldest comes first
         self._current: _Connection | None = None
@@ -127,7 +143,7 @@ class Pipeline:
                 return
             self._connections.remove(unused[-1])
             unused[-1].close()
-        connection = _Connection(self._make_connection(), self._on_change)
+        connection = _Connection(self._make_connection(), self._on_change, self._on_error_reply)
         self._connections.append(connection)
         self._tasks.add(connection.task)
         connection.task.add_done_callback(self._tasks.discard)
@@ -141,12 +157,24 @@ class Pipeline:
             return
         if connection.state is _State.CLOSED:
             self._connections.remove(connection)
+        elif connection.state is _State.READY and self._was_refused:
+            self._was_refused = False
+            self._on_reconnected()
         if connect_failure:
             _fail(self._take_queued(), connect_failure)
         for request in self._take_queued():
             self._dispatch(request)
         if self._connections:
             self._check_by(self._loop.time() + _TIMER_RESOLUTION)
+
+    def _on_error_reply(self, connection: "_Connection", failure: Failure) -> None:
+        if failure.reason not in self._refusals:
+            return
+        self._was_refused = True
+        # Only READONLY proves that the server is not the master. Otherwise it may just be sick.
+        if failure.reason == "readonly" or self._loop.time() >= self._may_reconnect_at:
+            self._may_reconnect_at = self._loop.time() + RECONNECT_INTERVAL
+            connection.retire()
 
     def _take_queued(self) -> list[_Request]:
         requests, self._queued = self._queued, []
@@ -187,10 +215,14 @@ class _Connection:
     """One connection to the server. It matches replies to requests by their order."""
 
     def __init__(
-        self, connection: AbstractConnection, on_change: Callable[["_Connection", Failure | None], None]
+        self,
+        connection: AbstractConnection,
+        on_change: Callable[["_Connection", Failure | None], None],
+        on_error_reply: Callable[["_Connection", Failure], None],
     ) -> None:
         self._transport = transport_for(connection, self._on_reply)
         self._on_change = on_change
+        self._on_error_reply = on_error_reply
         self._loop = asyncio.get_running_loop()
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
@@ -291,9 +323,8 @@ class _Connection:
             raise reply if isinstance(reply, ResponseError) else InvalidResponse("received a reply to no request")
         if isinstance(reply, ResponseError):
             reply = failure_of(reply)
-            if reply.reason == "readonly":
-                self.retire()  # after a failover, the host name may resolve to the new master
-            elif reply.reason == "noauth":  # the server may now disconnect, which would hide the cause from the others
+            self._on_error_reply(self, reply)
+            if reply.reason == "noauth":  # the server may now disconnect, which would hide the cause from the others
                 _fail((*self._sent, *self._unsent), reply)
         self.quiet_since = self._loop.time()
         request = self._sent[0]
