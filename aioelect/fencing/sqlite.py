@@ -58,7 +58,7 @@ class SqliteGuard:
             term: the term, or an integer token received from another service.
             table: the name of the table.
             where: the columns and values that identify the row.
-            values: the columns to set, and their values.
+            values: the columns to set, and their values. A value for `column` is replaced by the token.
             column: the name of the INTEGER column that stores the token.
 
         Returns:
