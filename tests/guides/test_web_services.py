@@ -1,8 +1,9 @@
 """The routes and handlers of docs/guides/web-services.md do what the page says."""
 
 import asyncio
+import signal
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from types import ModuleType
@@ -11,11 +12,13 @@ import pytest
 import uvicorn
 from aiohttp.test_utils import TestClient, TestServer
 from fastapi import FastAPI
-from httpx import ASGITransport, AsyncClient
+from httpx import ASGITransport, AsyncClient, Response
 
 from aioelect import FencedLock, Term
-from support.guides import load_block
+from support.commands import PATIENCE
+from support.guides import load_block, read_block
 from support.postgres import execute
+from support.processes import Child
 from support.servers import Server, free_port
 from support.wait import eventually
 
@@ -89,6 +92,84 @@ async def test_stream_is_saved_under_its_lock_after_a_disconnect(statement: str,
                 break
         assert await eventually(lambda: valid, 30) == [True]
         await eventually(lambda: not server.call("EXISTS", "aioelect:{chat:7}"), 30)
+
+
+SERVE = """
+import socket
+import uvicorn
+
+listener = socket.create_server(("127.0.0.1", 0))
+emit(listening=True, port=listener.getsockname()[1])
+uvicorn.Server(uvicorn.Config(app, access_log=False, timeout_graceful_shutdown=1)).run([listener])
+"""
+
+
+@pytest.fixture
+def exporters(server: Server) -> Iterator[tuple[Child, Child]]:
+    """Two processes that run the service with the long job. An export reports its pages, and outlasts any test."""
+    replacements = {
+        "Redis()": f"Redis.from_url({server.url!r})",
+        "wait=0": "wait=0, ttl=4",
+        "_ in range(100)": "page in range(10_000)",
+        "await asyncio.sleep(1)": "emit(page=page)\n        await asyncio.sleep(0.05)",
+    }
+    code = read_block(PAGE, "def export(", replacements) + SERVE
+    with Child(code) as first, Child(code) as second:
+        for instance in (first, second):
+            instance.expect_sync(PATIENCE, listening=True)
+        yield first, second
+
+
+async def request_export(instance: Child, method: str) -> Response:
+    """Send one request, and disconnect."""
+    address = await instance.expect(listening=True)
+    async with AsyncClient(timeout=PATIENCE, trust_env=False) as client:
+        return await client.request(method, f"http://127.0.0.1:{address['port']}/exports/7")
+
+
+async def start_export(instance: Child) -> None:
+    """Start an export, and wait until it has made progress since the disconnect."""
+    response = await request_export(instance, "POST")
+    assert response.status_code == 202
+    lines = len(instance.lines)
+    await eventually(lambda: len(instance.lines) > lines + 2, PATIENCE)
+
+
+async def reports_no_export(instance: Child) -> bool:
+    response = await request_export(instance, "GET")
+    return response.raise_for_status().json() is False
+
+
+@pytest.mark.full
+async def test_long_job_keeps_its_lock_after_a_disconnect(exporters: tuple[Child, Child]) -> None:
+    await start_export(exporters[0])
+    for instance in exporters:
+        response = await request_export(instance, "POST")
+        assert response.status_code == 409
+        assert not await reports_no_export(instance)
+
+
+@pytest.mark.full
+async def test_other_instance_cancels_only_the_current_long_job(exporters: tuple[Child, Child]) -> None:
+    first, second = exporters
+    await start_export(first)
+    await request_export(second, "DELETE")
+    await eventually(lambda: reports_no_export(second), PATIENCE)
+    await start_export(second)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["crash", "shutdown"])
+async def test_long_job_can_start_again_after_its_process_has_ended(
+    number: signal.Signals, exporters: tuple[Child, Child]
+) -> None:
+    first, second = exporters
+    await start_export(first)
+    first.signal(number)
+    assert await first.exited(PATIENCE) == -number
+    await eventually(lambda: reports_no_export(second), PATIENCE)
+    assert not second.find(page=0)
+    await start_export(second)
 
 
 async def pay(guide: ModuleType, *orders: str) -> list[int]:
