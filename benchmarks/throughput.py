@@ -27,6 +27,7 @@ from benchmarks.libraries import (
     Connected,
     connect,
 )
+from benchmarks.programs import MYSQL
 from support.mysql import Mysql
 from support.postgres import Postgres
 from support.servers import Server
@@ -144,7 +145,7 @@ def mysql(quick: bool) -> Rows:
     one DELETE through an asyncmy pool of ten connections. The server flushes its redo log and its binary log at each
     commit.
     """
-    with Mysql("mysql-8.0", innodb_flush_method="fsync", innodb_flush_log_at_trx_commit=1, sync_binlog=1) as server:
+    with Mysql(MYSQL, innodb_flush_method="fsync", innodb_flush_log_at_trx_commit=1, sync_binlog=1) as server:
         yield from _on_database(server, MYSQL_LIBRARIES, quick)
 
 
