@@ -1,7 +1,9 @@
 """The package's exports, its optional dependencies and the contents of its wheel."""
 
+import email
 import importlib
 import inspect
+import json
 import os
 import re
 import subprocess
@@ -11,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 import aioelect
 from support.servers import Server
@@ -56,6 +59,18 @@ def test_public_signatures_do_not_use_any(module: str) -> None:
             item = member.fget if isinstance(member, property) else member
             if (inspect.isfunction(item) or inspect.isclass(item)) and item.__module__.startswith("aioelect"):
                 assert not re.search(r"\bAny\b", str(inspect.get_annotations(item))), (name, item)
+
+
+@pytest.mark.full
+def test_pyright_finds_the_top_level_names_completely_typed() -> None:
+    command = [sys.executable, "-m", "pyright", "--verifytypes", "aioelect", "--ignoreexternal", "--outputjson"]
+    # With --verifytypes, pyright finds the package through the Python in PATH.
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
+    # The exit status also covers internal modules, so only the report is checked.
+    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
+    symbols = json.loads(done.stdout)["typeCompleteness"]["symbols"]
+    complete = {symbol["name"] for symbol in symbols if symbol["isTypeKnown"]}
+    assert exports("aioelect").keys() - complete == set()
 
 
 def test_core_modules_can_be_imported_without_extras() -> None:
@@ -121,6 +136,14 @@ def test_wheel_contains_exactly_the_source_files(wheel: zipfile.ZipFile) -> None
     files = [path for suffix in ("py", "lua", "sql") for path in ROOT.glob(f"aioelect/**/*.{suffix}")]
     shipped = {ROOT / name for name in wheel.namelist() if ".dist-info/" not in name}
     assert shipped == {*files, ROOT / "aioelect/py.typed", ROOT / "pytest_aioelect.py"}
+
+
+@pytest.mark.full
+def test_wheel_rules_out_a_hiredis_that_cannot_pack_commands(wheel: zipfile.ZipFile) -> None:
+    metadata = email.message_from_bytes(wheel.read(f"aioelect-{aioelect.__version__}.dist-info/METADATA"))
+    requirements = map(Requirement, metadata.get_all("Requires-Dist", []))
+    (hiredis,) = [requirement for requirement in requirements if requirement.name == "hiredis"]
+    assert "2.1.1" not in hiredis.specifier
 
 
 FROZEN = """
