@@ -50,6 +50,14 @@ class GeventLoop(asyncio.SelectorEventLoop):
         return asyncio.wrap_future(future, loop=self)
 
     def run_forever(self) -> None:
+        while True:
+            try:
+                self._run_iterations()
+            except (SystemExit, KeyboardInterrupt) as error:
+                # A signal handler runs in whichever greenlet is active, but only the main one can end the process.
+                gevent.kill(gevent.get_hub().parent, error)
+
+    def _run_iterations(self) -> None:
         pid = os.getpid()
         while os.getpid() == pid:  # unlike a thread, a greenlet survives a fork
             if _another_loop_runs():  # asyncio allows only one running loop per thread

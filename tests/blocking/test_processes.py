@@ -413,3 +413,19 @@ async def test_child_that_is_forked_inside_a_block_waits_for_its_own_release(ser
     """
     await run(server, script)
     assert not is_held(server, "stock")
+
+
+@pytest.mark.full
+async def test_signal_handler_that_runs_in_our_greenlet_can_end_the_process(server: Server) -> None:
+    script = """
+        import asyncio, pytest, signal
+
+        async def work():
+            asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        with Scheduler(url, "shop") as scheduler, pytest.raises(SystemExit):
+            scheduler.add(work, 10**8, immediately=True)
+            time.sleep(30)
+    """
+    await run(server, script, GEVENT)
