@@ -246,3 +246,16 @@ async def test_consumer_that_keeps_returning_is_flapping_but_not_failing() -> No
         await fleet.start("a", consume=lambda _: asyncio.sleep(20))
         await asyncio.sleep(25 * MINUTE)
     fleet.check({alerts("Flapping"): [partition(0)], alerts("WorkFailing"): []})
+
+
+@virtual_time
+async def test_group_whose_consumers_all_fail_slowly_is_failing() -> None:
+    async def consume(part: Partition) -> None:
+        await asyncio.sleep(160 + 5 * part.number)
+        raise TimeoutError
+
+    async with Fleet(partitions=16, ttl=60) as fleet:
+        await fleet.start("a", consume=consume)
+        await fleet.start("b", consume=consume)
+        await asyncio.sleep(20 * MINUTE)
+    fleet.check({alerts("WorkFailing"): ['{name="orders"}']})
