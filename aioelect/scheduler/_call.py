@@ -48,7 +48,9 @@ async def call_job(
     # The traceback refers to `call`, and that cycle would keep the job's local variables alive.
     error, call.error = call.error, None
     if timed_out:
-        return Result("timed out", duration, TimeoutError(f"the job took longer than {job.timeout:g} s"))
+        timeout = TimeoutError(f"the job took longer than {job.timeout:g} s")
+        timeout.__cause__ = error
+        return Result("timed out", duration, timeout)
     if term.error:  # raised by a task that the job started with `start_soon()`
         return Result("failed", duration, term.error)
     if call.returned:
