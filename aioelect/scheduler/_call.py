@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from aioelect._core.lifecycle import LockTerm
 from aioelect._util import clock
+from aioelect._util.log import logger
 from aioelect._util.tasks import current_task, join
 from aioelect.errors import AioelectError
 from aioelect.events import Outcome
@@ -52,6 +53,8 @@ async def call_job(
         timeout.__cause__ = error
         return Result("timed out", duration, timeout)
     if term.error:  # raised by a task that the job started with `start_soon()`
+        if error:
+            logger.error("%s: the job has raised an exception too, besides one of its tasks", term.name, exc_info=error)
         return Result("failed", duration, term.error)
     if call.returned:
         return Result("succeeded", duration, None)
