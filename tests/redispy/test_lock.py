@@ -23,6 +23,7 @@ from aioelect import (
     FencedLock,
     LeaseLost,
     NotAcquired,
+    NotHeld,
     StoreRejected,
     StoreUnavailable,
     UsageError,
@@ -308,6 +309,14 @@ async def test_loss_cancels_the_block(redis: Redis, caplog: pytest.LogCaptureFix
     assert isinstance(caught.value, LeaseLost) and vars(caught.value)["lock_name"] == "stock"
     assert type(pickle.loads(pickle.dumps(caught.value))) is LockLost
     assert "secret" not in f"{caplog.text} {caught.value}"
+
+
+async def test_block_that_is_resigned_raises_not_held(redis: Redis) -> None:
+    with pytest.raises(NotHeld):
+        async with Lock(redis, "stock", timeout=100) as lock:
+            lock.term.resign()
+            await asyncio.Event().wait()
+    assert not await redis.exists("stock")
 
 
 @pytest.mark.parametrize("renew", [True, False])
