@@ -53,7 +53,7 @@ async def call_job(
         timeout.__cause__ = error
         return Result("timed out", duration, timeout)
     if term.error:  # raised by a task that the job started with `start_soon()`
-        if error:
+        if error and error is not term.error:
             logger.error("%s: the job has raised an exception too, besides one of its tasks", term.name, exc_info=error)
         return Result("failed", duration, term.error)
     if call.returned:
