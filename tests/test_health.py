@@ -139,6 +139,7 @@ async def test_service_in_the_foreground_raises_a_rejected_start(kind: str) -> N
         await (service.run() if isinstance(service, Scheduler) else service.run(forever))
 
 
+@pytest.mark.full
 async def test_elector_that_starts_before_its_redis_user_exists_is_elected(own_server: Server) -> None:
     async with Elector(own_server.client(username="app", password="secret"), "a", ttl=2).running(forever) as elector:
         await eventually(lambda: not elector.health().live, 30)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from support.guides import read_block
 
 REQUESTS = """
@@ -36,6 +38,7 @@ print(*(site.get_response(RequestFactory().post(f"/{view.__name__}")).status_cod
 """
 
 
+@pytest.mark.full
 def test_middleware_answers_only_the_errors_of_a_lock() -> None:
     program = read_block("django.md", "class LockErrors(") + REQUESTS
     statuses = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -38,7 +38,7 @@ def run_pytest(shell: Shell, folder: Path, source: str, *options: str) -> Comman
     return shell.start(sys.executable, "-m", "pytest", "-qs", "-paioelect", *options, **env)
 
 
-@pytest.mark.parametrize("plugin", ["asyncio", "anyio"])
+@pytest.mark.parametrize("plugin", ["asyncio", pytest.param("anyio", marks=pytest.mark.full)])
 async def test_fixtures_work_with_each_async_plugin(shell: Shell, tmp_path: Path, plugin: str) -> None:
     run = run_pytest(shell, tmp_path, FIXTURES.format(plugin=plugin), f"-p{plugin}", "-Werror::ResourceWarning")
     assert await run.exited() == 0 and "ResourceWarning" not in run.out + run.err, run.out

@@ -218,6 +218,7 @@ async def test_undo_does_not_overtake_its_acquisition(server: Server, proxy: Pro
     assert {command.connection for command in proxy.commands if key(name).encode() in command.args} == {1}
 
 
+@pytest.mark.full
 async def test_holder_survives_a_hung_connection(proxy: Proxy, name: str) -> None:
     async with FencedLock(proxy.client(), name, ttl=6) as term:
         proxy.black_hole(proxy.connections[-1])
@@ -225,6 +226,7 @@ async def test_holder_survives_a_hung_connection(proxy: Proxy, name: str) -> Non
         term.check()
 
 
+@pytest.mark.full
 async def test_unreachable_server_causes_the_work_to_be_cancelled(proxy: Proxy, name: str) -> None:
     with pytest.raises(LeaseLost, match="no renewal"):
         async with FencedLock(proxy.client(socket_timeout=None), name, ttl=1):

@@ -315,6 +315,7 @@ async def test_burst_leaves_a_bounded_backlog_at_a_slow_server(new_store: NewSto
     assert servers[0].call("DBSIZE") < 300 < servers[1].call("DBSIZE")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["new", "flushed", "restarted", "clock set back"])
 async def test_server_that_may_have_lost_locks_votes_only_after_the_longest_ttl(
     new_store: NewStore, servers: list[Server], fault: str
@@ -347,6 +348,7 @@ async def test_election_works_while_a_minority_is_down(
             assert (await b.wait_elected()).token > first.token
 
 
+@pytest.mark.full
 async def test_abstention_counts_from_the_restart(new_store: NewStore, servers: list[Server]) -> None:
     await new_store(longest_ttl=1).commission()
     for server in servers:
