@@ -2,7 +2,6 @@
 
 import asyncio
 import textwrap
-from collections.abc import Callable
 from datetime import timedelta
 
 import pytest
@@ -46,10 +45,17 @@ def test_lease_survives_its_process(server: Server) -> None:
     assert server.call("TTL", "aioelect:{report}") > 30 * 86400
 
 
-@pytest.mark.parametrize(("make", "days"), [(Lease, 32), (FencedLock, 2)])
-def test_only_a_lease_may_last_up_to_a_month(make: Callable[..., object], days: int) -> None:
+@pytest.mark.parametrize(("make", "accepted", "refused"), [(Lease, 30, 32), (FencedLock, 0.9, 2)])
+@virtual_time
+async def test_only_a_lease_may_last_up_to_a_month(
+    make: type[Lease | FencedLock], accepted: float, refused: float
+) -> None:
+    store = MemoryStore()
+    async with make(store, "a", ttl=timedelta(days=accepted)):
+        holder = await store.holder("a", timeout=1)
+    assert holder and holder.remaining == pytest.approx(accepted * 86400)
     with pytest.raises(ConfigurationError, match="at most"):
-        make(MemoryStore(), "a", ttl=timedelta(days=days))
+        make(store, "a", ttl=timedelta(days=refused))
 
 
 @virtual_time
