@@ -235,6 +235,22 @@ async def test_process_exit_finishes_the_current_run_and_fails_no_other_run(serv
 
 
 @pytest.mark.full
+async def test_forked_child_keeps_the_listeners_that_an_iterator_has_provided(server: Server) -> None:
+    script = """
+        import logging
+        logging.disable()
+        heard = threading.Event()
+        with Scheduler(url, "shop", listeners=iter([lambda _: heard.set()])).running() as scheduler:
+            if (child := os.fork()) == 0:
+                heard = threading.Event()
+                scheduler.add(lambda: None, 0.1, name="own")
+                scheduler.start()
+                os._exit(0 if heard.wait(40) else 1)
+            assert os.waitpid(child, 0)[1] == 0
+    """
+    await run(server, script)
+
+
 async def test_forked_child_can_start_an_inherited_scheduler(server: Server) -> None:
     script = """
         import logging; logging.disable()
