@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from aioelect.fencing import _sql
-from aioelect.fencing._drivers.base import already_in_transaction
+from aioelect.fencing._drivers.base import already_in_transaction, ended_in_block
 from aioelect.fencing._fence import Fence
 from aioelect.fencing._schema import fence_table_sql
 from aioelect.fencing._tokens import TermLike, refuse_stale, token_of
@@ -86,6 +86,7 @@ class SqliteGuard:
         """Begin a transaction, verify that the token is not stale, and yield the connection.
 
         The transaction is committed when the block exits normally, and rolled back if the block raises an exception.
+        Don't commit or roll back inside the block. `executescript()` and `with connection:` commit too.
 
         Args:
             term: the term, or an integer token received from another service. An integer token requires `resource`.
@@ -97,13 +98,15 @@ class SqliteGuard:
             StaleToken: a newer holder of any of the locks has already written. This is checked before the block.
             LeaseLost, NotHeld: one of the terms has ended. This is checked before the block and before the commit.
             ConfigurationError: an argument is invalid.
-            UsageError: the connection is already in a transaction.
+            UsageError: the connection is already in a transaction, or the transaction has ended inside the block.
+                SQLite itself rolls back after some errors, such as a full disk, even if the block catches them.
         """
         fence = Fence(self._table, [term, *more_terms], resource)
         with self._begin():
             self._execute(self._create_table)
             fence.admit([newest for statement in fence.statements("sqlite") for newest in self._execute(*statement)])
-            yield self._connection
+            with self._in_same_transaction():
+                yield self._connection
             fence.check()
 
     async def admit(self, resource: str, token: int) -> None:
@@ -125,6 +128,22 @@ class SqliteGuard:
             self._execute("COMMIT")
         except BaseException:
             self._roll_back()
+            raise
+
+    @contextmanager
+    def _in_same_transaction(self) -> Iterator[None]:
+        """Raise UsageError after the block if the transaction has ended in it.
+
+        `in_transaction` can't tell, because sqlite3 begins another transaction for the next write. A savepoint can,
+        because it ends with its transaction.
+        """
+        self._execute("SAVEPOINT aioelect_guard")
+        yield
+        try:
+            self._execute("RELEASE aioelect_guard")
+        except self._connection.OperationalError as error:
+            if "no such savepoint" in str(error):
+                raise ended_in_block() from None
             raise
 
     def _roll_back(self) -> None:
