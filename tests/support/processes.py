@@ -37,7 +37,7 @@ from typing import Any, Self
 from support.wait import eventually, eventually_sync
 
 # A prefix for commands that only compute, so that they don't delay the tests that run beside them in real time.
-LOW_PRIORITY = "nice", "-n", "15"
+LOW_PRIORITY = "nice", "-n", "10"
 
 # setpriv exists only on Linux. A preexec_fn is not used because Python 3.12+ warns about it in threaded programs.
 _TIE = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
