@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import click
 
 from aioelect import StoreRejected
-from aioelect._cli.inventory import list_names
+from aioelect._cli.inventory import list_names, permits_of
 from aioelect.scheduler import JobStatus, Scheduler, list_schedulers
 from aioelect.stores.abc import Store
 
@@ -40,6 +40,9 @@ async def known_locks(store: Store) -> Sequence[str]:
 async def not_held(store: Store, name: str) -> click.ClickException:
     """Return the error for a lock that is not held."""
     others = set(await known_locks(store)) - {name}
+    permits = permits_of(name, others)
+    if permits:
+        return click.ClickException(f"{name!r} is a semaphore. Name one of its permits, such as {min(permits)!r}.")
     advice = _suggest(name, others) or "List the locks with `aioelect ls`, and the jobs with `aioelect job status`."
     return click.ClickException(f"{name!r} is not held. {advice}")
 
