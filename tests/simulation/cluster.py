@@ -30,6 +30,7 @@ class Cluster:
     """A deployment on one Redis server, or on a quorum. Each host runs one instance at a time.
 
     Attributes:
+        ttl: the usual ttl, which is also the longest.
         instances: the latest instance of each host.
     """
 
@@ -46,6 +47,7 @@ class Cluster:
         self.world = world
         self.random = world.random
         self.ttl = ttl
+        self.shortest_ttl = ttl * min(workload.shortest_ttl for workload in workloads)
         self.clocks = {f"redis-{number}": ServerClock(world) for number in range(1, servers + 1)}
         delete = self.random.choice([None, "DELEX", "DELIFEQ"])
         self.servers = {name: Server(name, clock, delete) for name, clock in self.clocks.items()}

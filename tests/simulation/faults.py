@@ -127,7 +127,7 @@ async def cut(cluster: Cluster, host: str) -> None:
 async def latency(cluster: Cluster, host: str) -> None:
     delay = _ttls(cluster, 0.01, cluster.random.choice([0.1, 0.6]))
     # A reply that arrives after the deadline has the same effect as a lost reply.
-    severity = Severity.TOLERATED if delay < 0.1 * cluster.ttl else Severity.BLOCKING
+    severity = Severity.TOLERATED if delay < 0.1 * cluster.shortest_ttl else Severity.BLOCKING
     with cluster.health.incident(host, severity, f"has {delay:.2f} s of latency in each direction"):
         await _impair(cluster, Impairment(host, delay=delay), _ttls(cluster, 0.5, 4))
 

@@ -31,12 +31,16 @@ class Workload:
         names: the locks that need a holder, each with the number of ttls for which it may be idle by design.
         tasks: how many tasks of an instance call `run`.
         drains: whether `run` returns when the instance is `stopping`. If not, a shutdown cancels it.
+        shortest_ttl: the shortest ttl that `run` uses, as a fraction of the instance's.
+        forced: the locks that an operator releases by force.
     """
 
     run: Callable[["Instance"], Coroutine[object, None, None]]
     names: dict[str, float] = field(default_factory=dict)
     tasks: int = 1
     drains: bool = False
+    shortest_ttl: float = 1.0
+    forced: Sequence[str] = ()
 
 
 class Instance:

@@ -1,7 +1,9 @@
-"""A simulated operator, who pauses, resumes and cancels a job, and deploys or rolls back a schedule change."""
+"""Simulated operators, who control jobs and release locks by force."""
 
 import asyncio
 import math
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import suppress
 
 from aioelect import Scheduler, StillRunning, StoreUnavailable, UnknownJob
@@ -14,8 +16,8 @@ from simulation.workloads import CONTROLLED_JOB, RESCHEDULED_JOB
 _EXPECTED_ERRORS = StoreUnavailable, UnknownJob
 
 
-class Operator:
-    """Performs random operations in a separate process that has no jobs, until `stop()`."""
+class Operator(ABC):
+    """Performs random operations in a separate process, until `stop()`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._stopping = False
@@ -24,8 +26,6 @@ class Operator:
         self._ttl = cluster.ttl
         self._checker = cluster.checker
         self._store = make_store(list(cluster.servers), cluster.ttl)
-        *_, scheduler, self._job = CONTROLLED_JOB.split(":")
-        self._scheduler = Scheduler(self._store, scheduler, ttl=cluster.ttl, identity="operator")
         self._process = Process(cluster.network, "operator", "operator")
         self._task = self._process.create_task(self._run())
 
@@ -38,10 +38,51 @@ class Operator:
 
     async def _run(self) -> None:
         while not self._stopping:
-            await self._sleep(0.5)
-            operations = [self._cancel, self._pause, self._change_release]
-            await self._random.choices(operations, weights=[4, 1, 1])[0]()
+            await self._operate()
         await self._store.aclose()
+
+    @abstractmethod
+    async def _operate(self) -> None:
+        """Wait for a random time, and perform one operation."""
+
+    async def _sleep(self, max_ttls: float) -> None:
+        await asyncio.sleep(self._random.uniform(0, max_ttls) * self._ttl)
+
+
+class LockOperator(Operator):
+    """Looks up the holder of a lock and releases it by force, as with `aioelect show` and `aioelect release`."""
+
+    def __init__(self, cluster: Cluster, names: Sequence[str]) -> None:
+        super().__init__(cluster)
+        self._names = names
+
+    async def _operate(self) -> None:
+        await self._sleep(1.5)
+        name, forced = self._random.choice(self._names), self._checker.safety.forced
+        with suppress(StoreUnavailable):
+            holder = await self._store.holder(name, timeout=5)
+            if not (holder and holder.token) or forced.has_tried(name, holder.token):
+                return
+            await self._sleep(self._random.choice([0, 0.1]))  # the lock may have another holder by then
+            self._world.log("operator", f"forces the release of {name} with token {holder.token}")
+            forced.note_request(name, holder.token)
+            released = await self._store.force_release(name, holder.token, timeout=5)
+            forced.note_reply(name, holder.token, released=released)
+            self._world.log("operator", f"has released {name if released else 'nothing'}")
+
+
+class JobOperator(Operator):
+    """Pauses, resumes and cancels a job, and deploys or rolls back a schedule change. Its scheduler has no jobs."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        *_, scheduler, self._job = CONTROLLED_JOB.split(":")
+        self._scheduler = Scheduler(self._store, scheduler, ttl=cluster.ttl, identity="operator")
+
+    async def _operate(self) -> None:
+        await self._sleep(0.5)
+        operations = [self._cancel, self._pause, self._change_release]
+        await self._random.choices(operations, weights=[4, 1, 1])[0]()
 
     async def _pause(self) -> None:
         paused = self._checker.controls.paused
@@ -79,6 +120,3 @@ class Operator:
         schedules = self._checker.schedules
         schedules.release = 1 - schedules.release
         self._world.log("operator", "deploys" if schedules.release else "rolls back", RESCHEDULED_JOB)
-
-    async def _sleep(self, max_ttls: float) -> None:
-        await asyncio.sleep(self._random.uniform(0, max_ttls) * self._ttl)

@@ -15,7 +15,7 @@ from simulation.cluster import Cluster
 from simulation.determinism import make_deterministic
 from simulation.health import RECOVERY
 from simulation.network import Impairment, Process
-from simulation.operations import Operator
+from simulation.operations import JobOperator, LockOperator
 from simulation.scenarios import SCENARIOS, Scenario
 from simulation.workloads import (
     CATCH_UP_JOB,
@@ -73,16 +73,20 @@ async def _direct(cluster: Cluster, scenario: Scenario) -> None:
         cluster.start(host)
     async with asyncio.TaskGroup() as group:
         monitor = group.create_task(_monitor(cluster))
-        operator = Operator(cluster) if "managed jobs" in scenario.workloads else None
+        job_operator = JobOperator(cluster) if "managed jobs" in scenario.workloads else None
+        forced = [name for workload in scenario.workloads for name in WORKLOADS[workload].forced]
+        lock_operator = LockOperator(cluster, forced) if forced else None
         await scenario.disturb(cluster)
-        if operator:
-            await operator.stop()
+        if job_operator:
+            await job_operator.stop()
         await asyncio.sleep(RECOVERY + 4.5 * cluster.ttl)  # long enough for any work that is stuck to be noticed
+        if lock_operator:  # it has continued until now, because no fault can excuse an overlap during the recovery
+            await lock_operator.stop()
         monitor.cancel()
     if scenario.availability and checker.liveness.availability < scenario.availability:
         world.fail(f"the work was running only {checker.liveness.availability:.0%} of the time")
     checker.runs.check_caught_up(CATCH_UP_JOB, JOB_INTERVAL * cluster.ttl)
-    if operator:
+    if job_operator:
         _check_managed_jobs(cluster)
 
     await asyncio.gather(*(cluster.shut_down(host, drain=True) for host in cluster.instances))
@@ -101,6 +105,18 @@ async def _monitor(cluster: Cluster) -> None:
         for name in *checker.controls.paused, *checker.schedules.unavailable():
             checker.liveness.note_work(name)  # these jobs are not expected to run at the moment
         checker.liveness.sample(checker.safety.holdings, list(cluster.instances))
+        checker.turns.sample()
+        if len(cluster.servers) == 1:
+            _check_expiries(cluster)
+
+
+def _check_expiries(cluster: Cluster) -> None:
+    (server,) = cluster.servers.values()
+    safety = cluster.checker.safety
+    for holding in safety.holdings:
+        name, separator, _ = holding.term.resource.partition("#")  # all permits of a semaphore are in one key
+        milliseconds = server.keyspace.PTTL(f"aioelect:{{{name}}}{separator}".encode())
+        safety.check_expiry(holding, max(milliseconds, 0) / 1000)
 
 
 def _check_managed_jobs(cluster: Cluster) -> None:

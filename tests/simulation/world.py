@@ -69,6 +69,7 @@ class Loop(asyncio.BaseEventLoop):
 
     Attributes:
         wall_offset: how many seconds its wall clock is ahead.
+        rate: how fast its monotonic clock runs.
     """
 
     def __init__(self, world: World, name: str, *, rate: float = 1.0) -> None:
@@ -76,7 +77,7 @@ class Loop(asyncio.BaseEventLoop):
         self.world = world
         self.name = name
         self.wall_offset = 0.0
-        self._rate = rate
+        self.rate = rate
         self._origin = world.random.uniform(0, 10_000)
         self._suspended = 0.0
         self._frozen_until = 0.0
@@ -93,7 +94,7 @@ class Loop(asyncio.BaseEventLoop):
         """Stop running callbacks for `seconds`. With `suspend`, timers stop too, as when a laptop sleeps."""
         self._frozen_until = self.world.now + seconds
         if suspend:
-            self._suspended += seconds * self._rate
+            self._suspended += seconds * self.rate
 
     def after_steps(self, steps: int, callback: Callable[[], object]) -> None:
         """Call a function after this loop has run `steps` more iterations."""
@@ -121,7 +122,7 @@ class Loop(asyncio.BaseEventLoop):
         self.world.fail(f"an error reached the event loop of {self.name}: {context}")
 
     def _boot_time(self) -> float:
-        return self._origin + self._rate * self.world.now
+        return self._origin + self.rate * self.world.now
 
     def _wall_time(self) -> float:
         return EPOCH + self.world.now + self.wall_offset
@@ -130,7 +131,7 @@ class Loop(asyncio.BaseEventLoop):
         if timer.cancelled():
             return
         if (left := timer.when() - self.time()) > 0:
-            self.world.call_at(self.world.now + left / self._rate + 1e-9, self._watch, timer)
+            self.world.call_at(self.world.now + left / self.rate + 1e-9, self._watch, timer)
         else:
             self._request_turn()
 
