@@ -25,6 +25,7 @@ from support.ensemble import Ensemble
 from support.etcd import Etcd
 from support.kubernetes import Kubernetes
 from support.postgres import Postgres
+from support.servers import Server
 from support.topologies import Cluster, SentinelGroup, start_replica_of
 from support.wait import eventually
 
@@ -34,6 +35,11 @@ def deployment(kind: str) -> Iterator[Deployment]:
     """Start separate servers for each test, because they can't be reused after a failover."""
     with deploy(kind, members=3) as deployment:
         yield deployment
+
+
+def stop_replication(master: Server) -> None:
+    master.call("ACL", "SETUSER", "default", "-psync", "-sync")
+    master.call("CLIENT", "KILL", "TYPE", "replica")
 
 
 @on("redis", "semaphore", "replica", "sentinel", "cluster", "postgres", *MYSQL)
@@ -48,8 +54,7 @@ async def test_failover_allows_an_overlap_until_the_next_renewal(
             await assert_overlap_until_renewal(term, b)
         return
     (master,) = deployment.masters
-    master.call("ACL", "SETUSER", "default", "-psync", "-sync")
-    master.call("CLIENT", "KILL", "TYPE", "replica")
+    stop_replication(master)
     term = await a.acquire(name)
     deployment.fail_over_after(2000)
     master.kill()
@@ -60,6 +65,24 @@ async def test_failover_allows_an_overlap_until_the_next_renewal(
         for instance in a, b:
             instance.network.reconnect(replica)
     await assert_overlap_until_renewal(term, b)
+
+
+@on("sentinel")
+async def test_failover_loses_only_the_reader_that_the_replica_has_missed(
+    deployment: Deployment, a: Instance, b: Instance, name: str
+) -> None:
+    (master,), replica = deployment.masters, deployment.replica
+    assert replica and isinstance(deployment.group, SentinelGroup)
+    replicated = await a.read(name)
+    await eventually(lambda: replica.call("KEYS", f"*{name}*"), PATIENCE)
+    stop_replication(master)
+    missed = await a.read(name)
+    deployment.fail_over_after(2000)
+    master.kill()
+    await deployment.group.promoted(PATIENCE)
+    await assert_kept(replicated, b)
+    await replicated.release()
+    await assert_overlap_until_renewal(missed, b)
 
 
 @on("min_replicas")
