@@ -122,6 +122,12 @@ async def take(store: Store, claim: Claim) -> int:
     return answer.token or 0
 
 
+async def remaining(store: Store, name: str) -> float:
+    holder = await store.holder(name, timeout=TIMEOUT)
+    assert holder and holder.remaining
+    return holder.remaining
+
+
 @on(ALL)
 class TestContract(StoreContract):
     @pytest.fixture(autouse=True)
@@ -313,6 +319,39 @@ async def test_since_is_the_time_of_the_acquisition_and_survives_a_renewal(new_s
     await take(store, new_claim(name))
     successor = await other.holder(name, timeout=TIMEOUT)
     assert successor and successor.since and successor.since > first.since
+
+
+@on(WITH_READERS)
+async def test_refusal_describes_the_holder_of_that_lock(new_store: NewStore, name: str) -> None:
+    store = new_store()
+    await take(store, new_claim(f"{name}:neighbour")._replace(identity="neighbour"))
+    await take(store, new_claim(name, ttl=600)._replace(identity="holder"))
+    for shared in False, True:
+        answer = await store.acquire(new_claim(name)._replace(shared=shared), queue=False, timeout=TIMEOUT)
+        assert isinstance(answer, Held) and answer.identity == "holder" and 300 < answer.remaining <= 601
+
+
+@on(WITH_READERS)
+async def test_release_with_hold_for_shortens_only_its_own_lock(new_store: NewStore, name: str) -> None:
+    store, claim, neighbour = new_store(), new_claim(name, ttl=900), new_claim(f"{name}:neighbour", ttl=900)
+    await take(store, neighbour)
+    await take(store, claim)
+    assert await store.release(claim, hold_for=300, timeout=TIMEOUT)
+    assert 100 < await remaining(store, name) < 400
+    assert await remaining(store, neighbour.name) > 400
+
+
+@on(WITH_READERS)
+async def test_readers_hold_the_lock_until_the_last_of_them_expires(new_store: NewStore, name: str) -> None:
+    store = new_store()
+    first, second = (new_claim(name, ttl)._replace(shared=True) for ttl in (300, 600))
+    await take(store, first)
+    await take(store, second)
+    assert 400 < await remaining(store, name) < 700
+    assert await store.renew(first._replace(ttl=900), timeout=TIMEOUT)
+    assert await remaining(store, name) > 700
+    assert await store.release(second, timeout=TIMEOUT)
+    assert await remaining(store, name) > 700
 
 
 @on(WITH_QUEUE)

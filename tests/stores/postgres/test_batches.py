@@ -122,6 +122,16 @@ async def test_confirmed_write_survives_a_crash_whatever_is_in_its_batch(
     assert "x" in held(server.url)  # the crash has lost what didn't wait for the disk
 
 
+async def test_write_of_a_record_waits_for_the_disk_but_a_read_does_not(postgres: str) -> None:
+    store = PostgresStore(postgres)
+    execute(postgres, ";".join(store.ddl))
+    execute(postgres, "SELECT setval('aioelect.flush', 2)")  # a batch that waits for the disk sets this to 1
+    assert await store.read_record("a", timeout=TIMEOUT) is None
+    assert execute(postgres, "SELECT last_value FROM aioelect.flush") == [(2,)]
+    assert await store.write_record("a", "", expected=None, timeout=TIMEOUT)
+    assert execute(postgres, "SELECT last_value FROM aioelect.flush") == [(1,)]
+
+
 @pytest.fixture
 def without_its_standby(make_postgres: Callable[..., Postgres]) -> str:
     """The URL of a server whose commits wait for a standby that never comes, and whose statements time out."""
