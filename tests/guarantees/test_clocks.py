@@ -66,7 +66,7 @@ async def test_migration_to_a_clock_that_is_ahead_expires_only_readers_and_permi
         target = make_server(version="redis-7.4", environment=clock.environment)
         stores = RedisStore(source.client()), RedisStore(target.client())
         before, after = (store.any_permit(1) if holder == "permit" else store for store in stores)
-        claim = new_claim("a", LONG)._replace(shared=holder == "reader")
+        claim = new_claim("a", ttl=LONG)._replace(shared=holder == "reader")
         await ask(before, claim)
         assert await before.renew(claim, timeout=PATIENCE)
         assert source.call("MIGRATE", "127.0.0.1", target.port, "", 0, 5000, "KEYS", *source.call("KEYS", "*"))

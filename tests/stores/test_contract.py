@@ -2,12 +2,12 @@
 
 import asyncio
 import copy
-import secrets
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from unittest import SkipTest
 
 import pytest
@@ -17,6 +17,7 @@ from aioelect.scheduler import FinishedRun, JobStatus
 from aioelect.stores import MemoryStore, abc
 from aioelect.stores.abc import Claim, Granted, Held, QueueingStore, Store
 from aioelect.testing import StoreContract
+from support import claims
 from support.enums import member
 from support.programs import MYSQL_VERSIONS, REDIS_VERSIONS
 from support.wait import eventually
@@ -112,8 +113,7 @@ async def new_store(factory: NewStore) -> AsyncIterator[NewStore]:
         yield new
 
 
-def new_claim(name: str, ttl: float = LONG) -> Claim:
-    return Claim(name, secrets.token_hex(16), ttl, "pod ä:1", secrets.token_hex(8))
+new_claim = partial(claims.new_claim, ttl=LONG, identity="pod ä:1")
 
 
 async def take(store: Store, claim: Claim) -> int:
@@ -344,7 +344,7 @@ async def test_release_with_hold_for_shortens_only_its_own_lock(new_store: NewSt
 @on(WITH_READERS)
 async def test_readers_hold_the_lock_until_the_last_of_them_expires(new_store: NewStore, name: str) -> None:
     store = new_store()
-    first, second = (new_claim(name, ttl)._replace(shared=True) for ttl in (300, 600))
+    first, second = (new_claim(name, ttl=ttl)._replace(shared=True) for ttl in (300, 600))
     await take(store, first)
     await take(store, second)
     assert 400 < await remaining(store, name) < 700

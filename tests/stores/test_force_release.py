@@ -1,7 +1,6 @@
 """The contract of `ForceReleaseStore` in detail. `test_contract.py` checks the basic behaviour on every store."""
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,7 +9,8 @@ from redis.asyncio import Redis
 
 from aioelect import FencedLock, LeaseLost, Semaphore
 from aioelect.stores import MemoryStore, RedisStore, SqliteStore
-from aioelect.stores.abc import Claim, ForceReleaseStore, Granted, Held
+from aioelect.stores.abc import ForceReleaseStore, Granted, Held
+from support.claims import new_claim
 
 TIMEOUT = 10
 LONG = 600  # a ttl that no test waits for
@@ -26,10 +26,6 @@ async def store(request: pytest.FixtureRequest, redis: Redis, tmp_path: Path) ->
     store = stores[request.param]
     yield store
     await store.aclose()
-
-
-def new_claim() -> Claim:
-    return Claim("a", secrets.token_hex(16), LONG, "pod", secrets.token_hex(8))
 
 
 async def test_holder_loses_its_lock(store: ForceReleaseStore) -> None:

@@ -1,7 +1,6 @@
 """Frozen, failing and paused servers. Each address is a fault proxy in front of the same real server."""
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 
@@ -13,6 +12,7 @@ from aioelect.stores import ConsulStore, EtcdStore, KubernetesStore, ZooKeeperSt
 from aioelect.stores._common.failover import Deadline, Failover
 from aioelect.stores.abc import Claim, Granted, ListingStore, RecordStore
 from aioelect.testing import virtual_time
+from support.claims import new_claim
 from support.proxy import Proxy
 from support.wait import eventually
 
@@ -22,10 +22,6 @@ with_several_addresses = pytest.mark.parametrize("kind", ["etcd", "zookeeper", "
 on_all = pytest.mark.parametrize("kind", ["etcd", "zookeeper", "consul", "kubernetes"])
 
 NewStore = Callable[..., RecordStore]
-
-
-def new_claim(name: str) -> Claim:
-    return Claim(name, secrets.token_hex(16), 300, "pod", secrets.token_hex(8))
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from aioelect import FencedLock, Lease, StoreRejected, StoreUnavailable
 from aioelect.instrumentation import RequestFailed
 from aioelect.stores import MysqlStore
 from aioelect.stores.abc import Claim, Granted, Held
+from support.claims import new_claim
 from support.commands import Shell
 from support.mysql import MARIADB, Mysql, connect, execute
 from support.proxy import Proxy
@@ -22,10 +23,6 @@ from support.wait import eventually
 TIMEOUT = 10
 LONG = 300
 DOCS = Path(__file__).parents[3] / "docs"
-
-
-def new_claim(name: str = "a") -> Claim:
-    return Claim(name, secrets.token_hex(16), LONG, "pod", secrets.token_hex(8))
 
 
 async def take(store: MysqlStore, claim: Claim) -> int:

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import secrets
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
@@ -12,6 +11,7 @@ import pytest
 from aioelect import StoreRejected
 from aioelect.stores import PostgresStore
 from aioelect.stores.abc import Claim, Granted, Held
+from support.claims import new_claim
 from support.pgbouncer import pgbouncer, via
 from support.postgres import Postgres, execute, hanging
 from support.proxy import Proxy
@@ -42,10 +42,6 @@ async def admin(postgres: str) -> AsyncIterator[asyncpg.Connection]:
     connection = await asyncpg.connect(postgres)
     yield connection
     await connection.close()
-
-
-def new_claim(name: str) -> Claim:
-    return Claim(name, secrets.token_hex(16), 300, "pod", secrets.token_hex(8))
 
 
 def acquire(store: PostgresStore, claim: Claim | str) -> asyncio.Task[Granted | Held]:

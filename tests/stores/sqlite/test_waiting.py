@@ -16,6 +16,7 @@ from aioelect import FencedLock, Semaphore
 from aioelect.stores import SqliteStore
 from aioelect.stores._sqlite import locks
 from aioelect.stores.abc import Claim, Granted, Held, Locking
+from support import claims
 from support.wait import eventually
 
 TIMEOUT = 30
@@ -46,8 +47,7 @@ class CountingStore(SqliteStore):
         locking.acquire = counted
 
 
-def new_claim(ttl: float = LONG, name: str = "stock") -> Claim:
-    return Claim(name, secrets.token_hex(16), ttl, "pod", secrets.token_hex(8))
+new_claim = partial(claims.new_claim, name="stock", ttl=LONG)
 
 
 @pytest.fixture
@@ -166,7 +166,7 @@ async def test_crashed_waiter_is_skipped(store: SqliteStore, path: Path) -> None
 
 async def test_queue_entries_of_crashed_waiters_expire(store: SqliteStore) -> None:
     async with FencedLock(store, "stock"):
-        await asyncio.gather(*(store.acquire(new_claim(0.1), queue=True, timeout=TIMEOUT) for _ in range(10)))
+        await asyncio.gather(*(store.acquire(new_claim(ttl=0.1), queue=True, timeout=TIMEOUT) for _ in range(10)))
         await asyncio.sleep(1.2)
         assert await store.waiters("stock", timeout=TIMEOUT) == []
     async with FencedLock(store, "stock", wait=0):
