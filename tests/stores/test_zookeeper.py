@@ -80,7 +80,8 @@ async def test_slow_handshake_outlasts_the_timeouts_of_requests(zookeeper: ZooKe
                 await store.holder("a", timeout=0.1)
         handshake.release()
         assert await store.holder("a", timeout=10) is None
-        assert proxy.connections[0] == 0 and len(proxy.connections) <= 3  # only the spare was replaced
+        await eventually(lambda: len(proxy.connections) <= 3, 20)  # the replaced spares are closed in the background
+        assert proxy.connections[0] == 0
 
 
 async def test_lock_survives_the_deletion_of_its_marker(zookeeper: ZooKeeper, name: str) -> None:
