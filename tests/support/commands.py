@@ -75,6 +75,10 @@ class Shell:
         self._commands.append(Command(self._folder, *argv, **(self._env | env)))
         return self._commands[-1]
 
+    def python(self, *args: str, **env: str) -> Command:
+        """Run Python with both of its streams in `out`, in the order in which a terminal would show them."""
+        return self.start("sh", "-c", 'exec "$@" 2>&1', "sh", sys.executable, "-u", *args, **env)
+
     def aioelect(self, *args: str, **env: str) -> Command:
         return self.start(AIOELECT, *args, **env)
 
