@@ -1,0 +1,102 @@
+"""examples/telegram_bot.py with the real aiogram, as Telegram sees it."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator
+
+import pytest
+from aiohttp import web
+
+from support.commands import Command, Shell
+from support.servers import Server, free_port
+from support.wait import eventually
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+
+START_TIME = 240  # importing aiogram takes several seconds of CPU time, which a busy machine may be short of
+CHAT = {"id": 1, "type": "private"}
+TEXTS = ["one", "two", "three", "four"]
+
+
+class Telegram:
+    """A stand-in for the Bot API. Like the real one, it repeats an update until a request has a higher offset."""
+
+    def __init__(self, shell: Shell) -> None:
+        self.port = free_port()
+        self.answers: list[tuple[int, str]] = []  # the PID of the instance, and the text that it has answered
+        self.may_confirm = asyncio.Event()  # the reply to the answer to "two" is held back until this is set
+        self.rejected_text: str | None = None
+        self._unconfirmed = dict(enumerate(TEXTS, 1))
+        self._shell = shell
+        app = web.Application()
+        app.router.add_post("/{bot}/getUpdates", self._get_updates)
+        app.router.add_post("/{bot}/sendMessage", self._send_message)
+        self.runner = web.AppRunner(app, shutdown_timeout=0.1)
+
+    def start_instance(self, ttl: float = 60) -> Command:
+        url = f"http://127.0.0.1:{self.port}"
+        return self._shell.example("telegram_bot.py", BOT_TOKEN="1:secret", TELEGRAM_URL=url, TTL=str(ttl))
+
+    async def has_answered(self, text: str) -> None:
+        await eventually(lambda: any(answered == text for _, answered in self.answers), START_TIME)
+
+    async def _get_updates(self, request: web.Request) -> web.Response:
+        offset = int(str((await request.post()).get("offset", 0)))
+        self._unconfirmed = {number: text for number, text in self._unconfirmed.items() if number >= offset}
+        updates = [
+            {"update_id": number, "message": {"message_id": number, "date": 1, "chat": CHAT, "text": text}}
+            for number, text in self._unconfirmed.items()
+        ]
+        return web.json_response({"ok": True, "result": updates})
+
+    async def _send_message(self, request: web.Request) -> web.Response:
+        _, pid, *_, text = str((await request.post())["text"]).split()
+        if text == self.rejected_text:
+            return web.json_response({"ok": False, "error_code": 403, "description": "blocked"}, status=403)
+        self.answers.append((int(pid), text))
+        if text == "two":
+            await self.may_confirm.wait()
+        return web.json_response({"ok": True, "result": {"message_id": 1, "date": 1, "chat": CHAT}})
+
+
+@pytest.fixture
+async def telegram(shell: Shell) -> AsyncIterator[Telegram]:
+    telegram = Telegram(shell)
+    await telegram.runner.setup()
+    await web.TCPSite(telegram.runner, "127.0.0.1", telegram.port).start()
+    yield telegram
+    await telegram.runner.cleanup()
+
+
+async def test_deploy_stops_the_process_and_each_message_is_answered_once(telegram: Telegram) -> None:
+    first = telegram.start_instance()
+    await telegram.has_answered("two")
+    first.process.terminate()
+    await first.says("stopping")
+    telegram.may_confirm.set()
+    assert await first.exited() == 0
+
+    second = telegram.start_instance()
+    await telegram.has_answered("four")
+    old, new = first.process.pid, second.process.pid
+    assert telegram.answers == [(old, "one"), (old, "two"), (new, "three"), (new, "four")]
+
+
+async def test_instance_stops_answering_when_its_lock_is_lost(telegram: Telegram, server: Server) -> None:
+    instance = telegram.start_instance(ttl=6)
+    await telegram.has_answered("two")
+    (lock,) = server.call("KEYS", "aioelect:{example-bot}")
+    server.call("SET", lock, "another holder")
+    await instance.says("is lost")
+    telegram.may_confirm.set()
+    instance.process.send_signal(signal.SIGINT)
+    assert await instance.exited() == 0
+    assert [text for _, text in telegram.answers] == ["one", "two"]
+
+
+async def test_failing_handler_does_not_block_later_messages(telegram: Telegram) -> None:
+    telegram.rejected_text = "two"
+    instance = telegram.start_instance()
+    await telegram.has_answered("four")
+    assert "update 2 has failed" in instance.err
+    assert [text for _, text in telegram.answers] == ["one", "three", "four"]
