@@ -63,10 +63,10 @@ async def read_tenants() -> list[str]:
 
 async def read_feed(tenant: str) -> None:
     """Read a tenant's feed until it ends. Errors are only logged, so that the other tenants' feeds continue."""
-    # While a deploy changes COUNT, old and new instances put a tenant into different partitions. Without this lock,
-    # both would open its feed.
-    lock = FencedLock(REDIS_URL, f"example-feed:{tenant}", ttl=TTL, listeners=[feed_metrics])
     try:
+        # While a deploy changes COUNT, old and new instances put a tenant into different partitions. Without this lock,
+        # both would open its feed.
+        lock = FencedLock(REDIS_URL, f"example-feed:{tenant}", ttl=TTL, listeners=[feed_metrics])
         async with lock, new_session() as session, session.ws_connect(f"/feeds/{tenant}", heartbeat=10) as socket:
             async for message in socket:
                 logger.info("%s: %s", tenant, message.data)

@@ -123,6 +123,15 @@ async def test_feed_that_the_upstream_closes_is_opened_again(upstream: Upstream,
     await upstream.each_tenant_has_one_feed(*instances)
 
 
+async def test_tenant_with_an_invalid_name_does_not_interrupt_the_other_feeds(upstream: Upstream) -> None:
+    instance = await upstream.start_instance(ttl=60)
+    await upstream.each_tenant_has_one_feed(instance)
+    feeds = upstream.feeds
+    upstream.tenants.add("{braces}")
+    await instance.says("{braces}: the feed has failed")
+    assert upstream.feeds == feeds
+
+
 async def test_feeds_follow_a_change_of_the_tenants(upstream: Upstream, instances: list[Command]) -> None:
     upstream.tenants = {f"tenant-{number}" for number in range(12, 36)}
     await upstream.each_tenant_has_one_feed(*instances)
