@@ -13,7 +13,7 @@ import time
 from celery import Celery
 from redis import Redis
 
-from aioelect import NotAcquired, blocking
+from aioelect import blocking
 from aioelect.blocking.redispy import Lock
 
 URL = os.environ.get("REDIS_URL", "redis://localhost")
@@ -24,12 +24,15 @@ redis = Redis.from_url(URL)
 indexing = blocking.Lease(URL, "example:index", ttl=300)
 
 
-# Celery's default retry delay is 180 s. The name function receives all of the task's arguments, including `self` with
-# `bind=True`.
-@app.task(name="pay", autoretry_for=[NotAcquired], default_retry_delay=0.1, max_retries=None)
-@blocking.FencedLock(URL, lambda order_id, amount: f"example:order:{order_id}", wait=0)  # noqa: ARG005
+# The task waits for its turn. With a `wait`, it would also need `autoretry_for` and `max_retries=None`. The name
+# function receives all of the task's arguments, including `self` with `bind=True`.
+@app.task(name="pay")
+@blocking.FencedLock(URL, lambda order_id, amount: f"example:order:{order_id}")  # noqa: ARG005
 def pay(order_id: int, amount: int) -> None:
-    """Add a payment to an order. Without the lock, concurrent payments would overwrite each other."""
+    """Add a payment to an order. Without the lock, concurrent payments would overwrite each other.
+
+    A task that has lost its lock still writes. To reject that write, use a guard, as docs/guides/blocking.md does.
+    """
     paid = int(redis.get(f"example:paid:{order_id}") or 0)
     time.sleep(0.05)
     redis.set(f"example:paid:{order_id}", paid + amount)
@@ -37,13 +40,15 @@ def pay(order_id: int, amount: int) -> None:
 
 @app.task(name="index")
 def index() -> str:
-    """Index documents until the queue says "end", or skip if another task is doing so."""
+    """Index the new documents, or skip if another task is doing so."""
     term = indexing.try_acquire()
     if term is None:
         return "skipped"
     try:
-        while redis.blpop(["example:batches"]) != (b"example:batches", b"end"):
+        for document in redis.sdiff(["example:documents", "example:indexed"]):
+            time.sleep(0.05)  # simulates indexing it
             term.renew()  # a task that hangs loses the lease
+            redis.sadd("example:indexed", document)  # last, so that a crash loses no document
     finally:
         term.release()
     return "indexed"
@@ -67,17 +72,16 @@ def import_page(page: int, token: str | None = None) -> None:
 
 def main() -> None:
     """Send the tasks, and print their effects."""
-    redis.delete("example:paid:7", "example:batches", "example:pages")
+    redis.delete("example:paid:7", "example:indexed", "example:pages")
     for payment in [pay.delay(7, 10) for _ in range(8)]:
         payment.get()
     print("paid:", int(redis.get("example:paid:7") or 0))
 
-    first = index.delay()
-    while not (holder := indexing.holder()):
-        time.sleep(0.05)
-    print(f"indexing on {holder.identity}, so a second task is {index.delay().get()}")
-    redis.rpush("example:batches", "one", "two", "end")
-    first.get()
+    redis.sadd("example:documents", "one", "two")
+    with indexing:
+        print("while the lease is held, the task is", index.delay().get())
+    index.delay().get()
+    print("documents indexed:", redis.scard("example:indexed"))
 
     import_page.delay(1).get()
     while redis.exists("example:import"):

@@ -1,7 +1,6 @@
 """examples/celery_app.py."""
 
 import os
-import re
 import sys
 
 import pytest
@@ -16,4 +15,9 @@ async def test_tasks_exclude_each_other_on_a_prefork_worker(shell: Shell) -> Non
     shell.start(sys.executable, *command.split(), PYTHONPATH=path)
     example = shell.example("celery_app.py")
     assert await example.exited(140) == 0
-    assert re.fullmatch(r"paid: 80\nindexing on \S+, so a second task is skipped\npages imported: 3\n", example.out)
+    assert example.out.splitlines() == [
+        "paid: 80",
+        "while the lease is held, the task is skipped",
+        "documents indexed: 2",
+        "pages imported: 3",
+    ]
