@@ -1,0 +1,77 @@
+"""The tasks of docs/guides/blocking.md, on a real worker with Celery's default settings."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from aioelect import FencedLock
+from aioelect.fencing import fence_table_sql
+from support.commands import PATIENCE, Command, Shell
+from support.guides import GUIDES, read_block
+from support.postgres import execute
+from support.servers import Server
+from support.transcripts import read_outputs
+from support.wait import eventually
+
+TABLES = """
+CREATE TABLE orders (id INT PRIMARY KEY, paid INT);
+CREATE TABLE payments (id INT PRIMARY KEY, order_id INT, amount INT);
+INSERT INTO orders VALUES (7, 0), (8, 0);
+"""
+
+
+@pytest.fixture
+def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Command:
+    replacements = {
+        "redis://localhost": server.url,
+        "://localhost/app": postgres.removeprefix("postgresql"),
+        "default_retry_delay=5": "default_retry_delay=0.1",
+    }
+    for_slow_machines = "app.conf.worker_proc_alive_timeout = 60"
+    (tmp_path / "tasks.py").write_text(read_block("blocking.md", "def pay(", replacements) + for_slow_machines)
+    execute(postgres, TABLES + fence_table_sql())
+    return shell.python("-m", "celery", "-A", "tasks", "worker", "--concurrency=4", "--loglevel=info")
+
+
+async def send(shell: Shell, code: str) -> None:
+    assert await shell.python("-c", f"from tasks import *\n{code}").exited() == 0
+
+
+async def wait_for_log(worker: Command, text: str, times: int) -> None:
+    await eventually(lambda: worker.out.count(text) >= times, PATIENCE)
+
+
+def printed_by_tasks(log: str) -> list[str]:
+    return sorted(re.findall(r"WARNING/ForkPoolWorker-\d+\] (order .*)", log))
+
+
+async def test_worker_logs_what_the_guide_shows(worker: Command, shell: Shell) -> None:
+    (shown,) = read_outputs(GUIDES / "blocking.md", "celery -A tasks worker")
+    assert await shell.python("tasks.py").exited() == 0
+    await wait_for_log(worker, "succeeded", 3)
+    assert printed_by_tasks(worker.out) == printed_by_tasks(shown) != []
+
+
+async def test_each_payment_of_a_burst_is_counted_once(
+    worker: Command, shell: Shell, server: Server, postgres: str, tmp_path: Path
+) -> None:
+    async with FencedLock(server.url, "order:7", ttl=600):
+        await send(shell, "for number in [*range(8), 0]: pay.delay(7, number, 10)")  # one is delivered twice
+        await wait_for_log(worker, "received", 9)
+        assert execute(postgres, "SELECT * FROM payments") == []
+    await wait_for_log(worker, "succeeded", 9)
+
+    assert execute(postgres, "SELECT id FROM payments ORDER BY id") == [(number,) for number in range(8)]
+    assert execute(postgres, "SELECT * FROM orders ORDER BY id") == [(7, 80), (8, 0)]
+    await send(shell, "write_receipt.delay(7)")
+    await wait_for_log(worker, "succeeded", 10)
+    assert (tmp_path / "receipt-7.txt").read_text() == "Paid: 80\n"
+
+
+async def test_rejected_payment_is_retried_more_than_three_times(worker: Command, shell: Shell, postgres: str) -> None:
+    await send(shell, "with guard.transaction(2**62, resource='order:7'): pass\npay.delay(7, 1, 10)")
+    await wait_for_log(worker, "Retry in 0.1s: StaleToken", 5)
+    execute(postgres, "DELETE FROM aioelect_fence")
+    await wait_for_log(worker, "succeeded", 1)
+    assert execute(postgres, "SELECT paid FROM orders WHERE id = 7") == [(10,)]
