@@ -1,0 +1,68 @@
+"""The jobs of docs/guides/scheduler.md and docs/guides/other-schedulers.md."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+from redis.asyncio import Redis
+
+from aioelect import Elector
+from support.commands import PATIENCE
+from support.guides import load_block
+from support.servers import Server
+from support.wait import eventually
+
+
+async def test_repeated_run_overwrites_only_its_own_count(server: Server) -> None:
+    guide = load_block("scheduler.md", "count_customers", {"Redis()": f"Redis.from_url({server.url!r})"})
+    first, second = datetime(2020, 1, 1, tzinfo=UTC), datetime(2020, 1, 2, tzinfo=UTC)
+
+    async def has_job() -> bool:
+        return bool(await guide.scheduler.list_jobs())
+
+    async with guide.redis, guide.scheduler.running():
+        await eventually(has_job, PATIENCE)
+        for count, due in enumerate([first, second, first], 1):
+            server.call("SADD", "customers", count)
+            await guide.scheduler.request_run("count_customers", due=due)
+            key = f"customer-count:{due.timestamp()}"
+            await eventually(lambda: server.call("GET", key) == b"%d" % count, PATIENCE)  # noqa: B023
+    assert len(server.call("KEYS", "customer-count:*")) == 2
+    assert server.call("GET", f"customer-count:{second.timestamp()}") == b"2"
+
+
+FAST_APSCHEDULER = {"seconds=1": "seconds=0.05", "asyncio.run(main())": ""}
+
+
+async def test_apscheduler_job_runs_again_after_an_error(redis: Redis, caplog: pytest.LogCaptureFixture) -> None:
+    guide = load_block("other-schedulers.md", "work", FAST_APSCHEDULER)
+    tokens = []
+
+    async def report() -> None:
+        tokens.append(elector.term and elector.term.token)
+        raise KeyError
+
+    vars(guide)["report"] = report
+    elector = Elector(redis, "apscheduler")
+    async with elector.running(guide.work):
+        await eventually(lambda: len(tokens) >= 3, PATIENCE)
+    assert tokens[0] == tokens[2]
+    assert "has failed" in caplog.text
+
+
+async def test_slow_apscheduler_job_overlaps_neither_itself_nor_the_next_leader(redis: Redis) -> None:
+    guide = load_block("other-schedulers.md", "work", FAST_APSCHEDULER)
+    steps = []
+
+    async def report() -> None:
+        steps.append("begin")
+        await asyncio.sleep(0.3)
+        steps.append("end")
+
+    vars(guide)["report"] = report
+    async with Elector(redis, "apscheduler").running(guide.work) as first:
+        await eventually(lambda: steps, PATIENCE)
+        async with Elector(redis, "apscheduler").running(guide.work):
+            first.stop()
+            await eventually(lambda: len(steps) >= 5, PATIENCE)
+    assert steps == ["begin", "end"] * (len(steps) // 2)
