@@ -3,7 +3,9 @@
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from hashlib import sha256
+from pathlib import Path
 from types import ModuleType
 
 import pytest
@@ -11,15 +13,39 @@ from aiohttp.test_utils import TestClient, TestServer
 from httpx import ASGITransport, AsyncClient, Response
 
 from aioelect import FencedLock
-from support.commands import PATIENCE
-from support.guides import load_block, read_block
+from support.commands import PATIENCE, Shell
+from support.guides import GUIDES, load_block, read_block
 from support.postgres import execute
 from support.processes import Child
+from support.proxy import Proxy
 from support.servers import Server, free_port
+from support.transcripts import CTRL_C, read_outputs, wait_for_output
 from support.wait import eventually
 
 PAGE = "web-services.md"
 URL = "redis://localhost"
+
+
+@pytest.mark.full
+async def test_only_one_of_three_workers_sends_the_outbox(shell: Shell, server: Server, tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(read_block(PAGE, "# main.py"))
+    _, shown = read_outputs(GUIDES / PAGE, "uvicorn main:app")
+    options = "--workers=3", "--timeout-graceful-shutdown=10", "--log-level=warning", f"--port={free_port()}"
+    patient = "--timeout-worker-healthcheck=60"  # uvicorn would replace a worker that starts slowly
+    service = shell.python("-m", "uvicorn", "main:app", *options, patient)
+    await wait_for_output(service, shown.removesuffix(CTRL_C))
+    assert len(set(service.out.splitlines())) == 1
+    service.process.send_signal(signal.SIGINT)
+    assert await service.exited() == 0
+    assert not server.call("EXISTS", "aioelect:{outbox}")
+
+
+async def test_short_route_answers_409_only_for_a_locked_order(server: Server) -> None:
+    guide = load_block(PAGE, "ship", {URL: server.url, "name)]": "name, wait=0)]"})
+    client = AsyncClient(transport=ASGITransport(guide.app), base_url="http://shop")
+    async with client, FencedLock(server.url, "order:7"):
+        responses = [await client.post(f"/orders/{order}/ship") for order in ("7", "07", "8", "9" * 300)]
+    assert [response.status_code for response in responses] == [409, 409, 200, 422]
 
 
 @pytest.fixture
@@ -70,10 +96,10 @@ uvicorn.Server(uvicorn.Config(app, access_log=False, timeout_graceful_shutdown=1
 def exporters(server: Server) -> Iterator[tuple[Child, Child]]:
     """Two processes that run the service with the long job. An export reports its pages, and outlasts any test."""
     replacements = {
-        "Redis()": f"Redis.from_url({server.url!r})",
+        URL: server.url,
         "wait=0": "wait=0, ttl=4",
         "_ in range(100)": "page in range(10_000)",
-        "await asyncio.sleep(1)": "emit(page=page)\n        await asyncio.sleep(0.05)",
+        "await asyncio.sleep(1)": "emit(page=page)\n            await asyncio.sleep(0.05)",
     }
     code = read_block(PAGE, "def export(", replacements) + SERVE
     with Child(code) as first, Child(code) as second:
@@ -132,6 +158,51 @@ async def test_long_job_can_start_again_after_its_process_has_ended(
     await eventually(lambda: reports_no_export(second), PATIENCE)
     assert not second.find(page=0)
     await start_export(second)
+
+
+@pytest.mark.full
+async def test_deploy_releases_the_lock_of_a_long_job(server: Server) -> None:
+    code = read_block(PAGE, "def export(", {URL: server.url, "wait=0": "wait=0, ttl=600"}) + SERVE
+    with Child(code) as instance:
+        await instance.expect(PATIENCE, listening=True)
+        await request_export(instance, "POST")
+        assert server.call("EXISTS", "aioelect:{export:7}")
+        instance.signal(signal.SIGTERM)
+        await instance.exited(PATIENCE)
+    assert not server.call("EXISTS", "aioelect:{export:7}")
+
+
+@asynccontextmanager
+async def exporting(url: str, pages: list[str]) -> AsyncIterator[AsyncClient]:
+    """Serve exports of two pages, which each add the lock's name to `pages`. A POST returns when its export ends."""
+    replacements = {URL: url, "range(100)": "range(2)", "await asyncio.sleep(1)": "pages.append(term.name)"}
+    guide = load_block(PAGE, "export", replacements)
+    vars(guide)["pages"] = pages
+    async with guide.redis, AsyncClient(transport=ASGITransport(guide.app), base_url="http://shop") as client:
+        yield client
+
+
+async def test_burst_of_long_jobs_exports_every_page(server: Server) -> None:
+    pages: list[str] = []
+    async with exporting(server.url, pages) as client:
+        await asyncio.gather(*(client.post(f"/exports/{customer}") for customer in range(150)))
+    assert len(pages) == 300
+
+
+async def test_long_job_survives_a_failed_check_for_its_cancellation(proxy: Proxy) -> None:
+    pages: list[str] = []
+    fault = proxy.reply("EXISTS").cut()
+    async with exporting(proxy.url, pages) as client:
+        await client.post("/exports/7")
+    assert fault.hits
+    assert pages == ["export:7"] * 2
+
+
+@pytest.mark.parametrize("method", ["POST", "GET", "DELETE"])
+async def test_customer_that_is_too_long_for_a_name_gets_422(method: str, server: Server) -> None:
+    async with exporting(server.url, []) as client:
+        response = await client.request(method, "/exports/" + "9" * 300)
+    assert response.status_code == 422
 
 
 async def pay(guide: ModuleType, *orders: str) -> list[int]:
