@@ -1,9 +1,11 @@
 """The printed code of docs/guides/fencing.md accepts only the writes of the newest holder."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from types import ModuleType
 from unittest.mock import Mock
 
+import asyncpg
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
@@ -14,15 +16,17 @@ from sqlalchemy import NullPool, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from aioelect import StaleToken
-from aioelect.fencing import RedisGuard
+from aioelect.fencing import RedisGuard, fence_table_sql
 from aioelect.fencing.http import headers
-from support.guides import load_block
+from support.commands import Shell
+from support.guides import load_block, read_block
+from support.postgres import execute
 from support.servers import Server
 
 
 @pytest.fixture
 async def service(server: Server) -> AsyncIterator[ModuleType]:
-    guide = load_block("fencing.md", "restock", {"Redis()": f"Redis.from_url({server.url!r})"})
+    guide = load_block("fencing.md", "restock", {"redis://localhost": server.url})
     async with guide.redis:
         yield guide
 
@@ -42,6 +46,13 @@ async def test_stale_token_is_rejected(service: ModuleType) -> None:
     assert await restock(service, 95, token=34) == 200
     assert await restock(service, 120, token=33) == 409
     assert await service.redis.get("stock") == b"95"
+
+
+async def test_burst_of_requests_leaves_the_newest_write(service: ModuleType) -> None:
+    log_in(service)
+    statuses = await asyncio.gather(*(restock(service, token, token=token) for token in range(1, 151)))
+    assert set(statuses) <= {200, 409}
+    assert await service.redis.get("stock") == b"150"
 
 
 async def test_stranger_cannot_lock_out_the_holder(service: ModuleType) -> None:
@@ -110,3 +121,35 @@ async def test_read_without_a_row_lock_shuts_out_the_previous_holder(postgres: s
         await take_one(engine, Mock(token=33), 1)
     async with engine.begin() as connection:
         assert await connection.scalar(text("SELECT qty FROM stock")) == 99
+
+
+@pytest.mark.parametrize(
+    ("text", "query", "expected"),
+    [
+        ("paid so far", "SELECT paid FROM orders", [(100,)]),
+        ("max(number)", "SELECT number FROM invoices ORDER BY 1", [(1,), (2,)]),
+        (".update(term", "SELECT qty, fence_token > 0 FROM stock", [(95, True)]),
+    ],
+    ids=["sqlalchemy", "transaction", "update"],
+)
+async def test_program_commits_its_writes_in_each_run(
+    text: str, query: str, expected: object, shell: Shell, server: Server, postgres: str
+) -> None:
+    addresses = {"redis://localhost": server.url, "://localhost/app": postgres.removeprefix("postgresql")}
+    for _ in range(2):
+        program = shell.python("-c", read_block("fencing.md", text, addresses))
+        assert await program.exited() == 0, program.out
+    assert execute(postgres, query) == expected
+
+
+async def test_refused_transfer_changes_no_account(server: Server, postgres: str) -> None:
+    guide = load_block("fencing.md", "transfer", {"redis://localhost": server.url, "wait=10": "wait=40"})
+    async with asyncpg.create_pool(postgres, min_size=1) as pool:
+        await pool.execute("CREATE TABLE accounts AS SELECT generate_series(1, 2) AS id, 100 AS balance")
+        await pool.execute(fence_table_sql())
+        await pool.execute(guide.SCHEMA)
+        for source, target, amount in (1, 3, 30), (3, 1, 30), (1, 2, 130), (1, 2, -30), (1, 1, 30):
+            with pytest.raises(ValueError, match=r"account|amount"):
+                await guide.transfer(pool, "a", source, target, amount)
+        await guide.transfer(pool, "a", 1, 2, 5)
+    assert execute(postgres, "SELECT balance FROM accounts ORDER BY id") == [(95,), (105,)]
