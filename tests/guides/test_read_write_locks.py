@@ -1,4 +1,4 @@
-"""What docs/guides/read-write-locks.md says about guards, and about its rare cases."""
+"""What docs/guides/read-write-locks.md says about its catalogue, about guards, and about its rare cases."""
 
 import asyncio
 from contextlib import suppress
@@ -11,9 +11,22 @@ from aioelect import FencedLock, NotAcquired, ReadWriteLock, StaleToken, Term
 from aioelect.fencing import PostgresGuard, RedisGuard, fence_table_sql
 from aioelect.stores import RedisStore
 from aioelect.testing import MemoryStore, virtual_time
+from support.guides import load_block
 from support.redis_locks import LONG, TIMEOUT, ask, cycle, key, new_claim
 from support.servers import Server
 from support.wait import eventually
+
+
+async def test_burst_of_baskets_that_waits_for_an_import_gets_its_prices(server: Server) -> None:
+    guide = load_block("read-write-locks.md", "total", {"redis://localhost": server.url, "wait=5": "wait=40"})
+    async with guide.redis:
+        await guide.import_prices({"tea": 4, "cake": 3})
+        async with guide.catalog.write() as term:
+            await guide.guard.set(term, "price:tea", 40)
+            totals = asyncio.gather(*(guide.total(["tea", "cake"]) for _ in range(300)), return_exceptions=True)
+            await eventually(lambda: server.call("EXISTS", key("catalog", ":queue")), TIMEOUT)
+            await guide.guard.set(term, "price:cake", 30)
+        assert set(await totals) == {70}
 
 
 async def test_guarded_readers_take_turns_on_postgres(postgres: str) -> None:
