@@ -45,15 +45,22 @@ def pattern_of(shown: str) -> str:
     return "".join(literal + wildcard for literal, wildcard in zip(literals, [*wildcards, ""], strict=True))
 
 
+def excerpt_pattern(shown: str) -> str:
+    """Return a regular expression for output that has these lines in order, with any other lines around them."""
+    other_lines = r"(?:.*\n)*?"
+    lines = [pattern_of(line) for line in shown.splitlines(keepends=True) if line != CTRL_C]
+    return other_lines.join(["", *lines, ""])
+
+
 def assert_output(actual: str, shown: str) -> None:
-    """Check a program's whole output. At `^C`, it may have more lines, because the program ran on until the signal."""
-    pattern = "(.*\n)*".join(pattern_of(part) for part in shown.split(CTRL_C))
+    """Check a program's whole output. One that runs until Ctrl-C may print more lines, depending on its speed."""
+    pattern = excerpt_pattern(shown) if CTRL_C in shown else pattern_of(shown)
     assert re.fullmatch(pattern, actual), f"The page shows:\n{shown}\nThe program printed:\n{actual}"
 
 
 async def wait_for_output(program: Command, shown: str) -> None:
-    """Wait until the program's output begins with these lines."""
-    pattern = re.compile(pattern_of(shown))
+    """Wait until the program's output has these lines."""
+    pattern = re.compile(excerpt_pattern(shown))
     with suppress(AssertionError):
         await eventually(lambda: pattern.match(program.out) or program.process.poll() is not None, PATIENCE)
     assert pattern.match(program.out), f"The page shows:\n{shown}\nThe program printed:\n{program.out}{program.err}"
@@ -65,4 +72,5 @@ async def replay(program: Command, shown: str) -> None:
         await wait_for_output(program, shown.partition(CTRL_C)[0])
         program.process.send_signal(signal.SIGINT)
     assert await program.exited() == 0, program.out + program.err
+    assert "Traceback" not in program.out, program.out
     assert_output(program.out, shown)
