@@ -21,17 +21,19 @@ from contextlib import asynccontextmanager
 from typing import Annotated
 
 from fastapi import FastAPI, HTTPException
-from redis.asyncio import Redis
+from redis.asyncio import BlockingConnectionPool, Redis
 
 from aioelect import ReadWriteLock, Term
 from aioelect.fastapi import locked
 from aioelect.fencing import RedisGuard
 
 ARTICLES = [f"SKU-{number:03}" for number in range(20)]
+REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
 TTL = float(os.environ.get("TTL", "15"))
 DELAY = float(os.environ.get("DELAY", "0.1"))
 
-redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"), decode_responses=True)
+# The requests that have waited for an import all start together. With this pool, they wait for connections.
+redis = Redis.from_pool(BlockingConnectionPool.from_url(REDIS_URL, decode_responses=True))
 
 
 @asynccontextmanager

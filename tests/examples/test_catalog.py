@@ -5,10 +5,13 @@ import sys
 from collections.abc import AsyncIterator
 
 import pytest
+from aiohttp import ClientSession, TCPConnector
 from httpx import AsyncClient
 
+from aioelect import FencedLock
 from support.commands import EXAMPLES, PATIENCE, Shell
 from support.servers import Server, free_port
+from support.wait import eventually
 
 pytestmark = pytest.mark.full
 
@@ -42,6 +45,21 @@ async def test_requests_never_see_old_and_new_prices_together(shell: Shell, shop
         for price in 2, 3:
             await import_prices(shell, price)
     assert seen == {frozenset({price}) for price in (1, 2, 3)}
+
+
+async def test_requests_that_have_waited_for_an_import_do_not_exhaust_the_connections(
+    shop: AsyncClient, server: Server
+) -> None:
+    async def status() -> int:
+        async with session.get(f"{shop.base_url}/prices") as response:
+            return response.status
+
+    async with ClientSession(connector=TCPConnector(limit=0)) as session:
+        async with FencedLock(server.url, "catalog", ttl=600):
+            statuses = asyncio.gather(*(status() for _ in range(200)))
+            await eventually(lambda: statuses.done() or server.call("EXISTS", "aioelect:{catalog}:queue"), PATIENCE)
+            await asyncio.sleep(1)  # lets the other requests arrive
+        assert set(await statuses) <= {200, 409}  # on a slow machine, a request may reach the end of its wait
 
 
 async def test_catalogue_of_a_killed_import_is_not_served(shell: Shell, shop: AsyncClient, server: Server) -> None:
