@@ -31,7 +31,7 @@ from aioelect.fencing import RedisGuard
 REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
 HOST = os.environ.get("HOST", "127.0.0.1")
 FORWARDED = "x-forwarded-to-leader"
-HEADERS = {"authorization", "content-type"}  # add any others that your routes need
+HEADERS = {b"authorization", b"content-type"}  # add any others that your routes need
 
 
 class Forwarder:
@@ -50,9 +50,12 @@ class Forwarder:
             raise HTTPException(503, "this instance is no longer the leader")
 
         path = request.scope["raw_path"] + b"?" + request.scope["query_string"]
-        url = httpx.URL(await self._leader_url(), raw_path=path)
-        headers = {name: value for name, value in request.headers.items() if name in HEADERS}
-        headers[FORWARDED] = "1"
+        try:
+            url = httpx.URL(await self._leader_url(), raw_path=path)
+        except httpx.InvalidURL:
+            raise HTTPException(400, "the URL is invalid") from None
+        headers = {name: value for name, value in request.headers.raw if name in HEADERS}
+        headers[FORWARDED.encode()] = b"1"
         # `client.request()` would add the cookies from the responses to other users.
         outgoing = httpx.Request(request.method, url, headers=headers, content=await request.body())
         try:

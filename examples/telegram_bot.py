@@ -8,8 +8,9 @@ The bot doesn't use `Dispatcher.start_polling()`. That method takes over SIGTERM
 when it is cancelled, so the previous leader would go on answering. Here, the leader's work fetches the updates itself,
 and passes them to the dispatcher one at a time.
 
-A deploy repeats no update, unless a handler outlasts the elector's `shutdown_timeout`. After a crash, a lost lock or a
-failed request, the last batch of updates may be handled again, so make your handlers safe to repeat.
+A deploy repeats no update, unless its handler outlasts the elector's `shutdown_timeout`. After a crash or a lost lock,
+the next leader may repeat one update, so make your handlers safe to repeat. As with `start_polling()`, an update whose
+handler fails is logged and dropped. That includes a handler that takes more than 30 s.
 
 Environment variables: BOT_TOKEN, REDIS_URL, TELEGRAM_URL (for a Bot API server of your own), and TTL (default 15), in
 seconds.
@@ -21,8 +22,11 @@ import os
 
 from aiogram import Bot, Dispatcher
 from aiogram.client.session.aiohttp import AiohttpSession
+from aiogram.client.session.middlewares.base import NextRequestMiddlewareType
 from aiogram.client.telegram import TelegramAPIServer
-from aiogram.methods import TelegramMethod
+from aiogram.exceptions import TelegramRetryAfter, TelegramServerError
+from aiogram.methods import Response, TelegramMethod
+from aiogram.methods.base import TelegramType
 from aiogram.types import Message, Update
 
 from aioelect import Elector, Term
@@ -42,6 +46,17 @@ async def echo(message: Message) -> None:
     await message.answer(f"process {os.getpid()} has read: {message.text}")
 
 
+async def wait_out_rate_limit(
+    make_request: NextRequestMiddlewareType[TelegramType], bot: Bot, method: TelegramMethod[TelegramType]
+) -> Response[TelegramType]:
+    """Repeat a request that Telegram has refused with status 429. Otherwise, a backlog would go unanswered."""
+    while True:
+        try:
+            return await make_request(bot, method)
+        except TelegramRetryAfter as error:
+            await asyncio.sleep(error.retry_after)
+
+
 async def handle(update: Update) -> None:
     """Pass an update to its handler. A failure is only logged, so that one update can't block all the later ones."""
     try:
@@ -54,28 +69,33 @@ async def handle(update: Update) -> None:
 
 
 async def poll(term: Term) -> None:
-    """Handle updates until the term is ending. If a request fails, the elector starts this function again."""
+    """Handle updates until the term is ending. If Telegram can't be reached, this fails, and another instance leads."""
     kinds = dispatcher.resolve_used_update_types()
     offset = None  # Telegram repeats an update until a request has a higher offset
-    async for _ in term.every(0.1):
-        # The timeout is short, because a shutdown waits for this request.
-        for update in await bot.get_updates(offset, timeout=3, allowed_updates=kinds):
-            if term.stopping:
-                break
+    while not term.stopping:
+        try:  # the timeout is short, because a shutdown waits for this request
+            updates = await bot.get_updates(offset, limit=1, timeout=3, allowed_updates=kinds, request_timeout=10)
+        except TelegramServerError as error:  # another instance would fare no better
+            logger.warning("could not fetch the updates: %s", error)
+            await asyncio.sleep(1)
+            continue
+        for update in updates:
             await handle(update)
             offset = update.update_id + 1
-    await bot.get_updates(offset, limit=1)  # the next leader then begins with the first update that we haven't handled
+    await bot.get_updates(offset, limit=1)  # confirms the last update, so that the next leader doesn't repeat it
 
 
 async def main() -> None:
     """Campaign until SIGTERM or Ctrl-C."""
     elector = Elector(REDIS_URL, "example-bot", ttl=TTL)
+    bot.session.middleware(wait_out_rate_limit)
+    hook_arguments = {"bot": bot, "dispatcher": dispatcher, **dispatcher.workflow_data}
     with elector.stop_on_signals() as stopping:
         async with bot:
-            await dispatcher.emit_startup(bot=bot, dispatcher=dispatcher)
+            await dispatcher.emit_startup(**hook_arguments)
             async with elector.running(poll):
                 await stopping.wait()
-            await dispatcher.emit_shutdown(bot=bot, dispatcher=dispatcher)
+            await dispatcher.emit_shutdown(**hook_arguments)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,12 @@ CHAT = {"id": 1, "type": "private"}
 TEXTS = ["one", "two", "three", "four"]
 
 
+def failure(status: int) -> web.Response:
+    parameters = {"retry_after": 1} if status == 429 else {}
+    body = {"ok": False, "error_code": status, "description": "refused", "parameters": parameters}
+    return web.json_response(body, status=status)
+
+
 class Telegram:
     """A stand-in for the Bot API. Like the real one, it repeats an update until a request has a higher offset."""
 
@@ -25,7 +31,8 @@ class Telegram:
         self.port = free_port()
         self.answers: list[tuple[int, str]] = []  # the PID of the instance, and the text that it has answered
         self.may_confirm = asyncio.Event()  # the reply to the answer to "two" is held back until this is set
-        self.rejected_text: str | None = None
+        self.failing_answers: dict[str, int] = {}  # the status of the first attempt to answer each of these texts
+        self.failing_polls: dict[int, int] = {}  # the status of the first request with each of these offsets
         self._unconfirmed = dict(enumerate(TEXTS, 1))
         self._shell = shell
         app = web.Application()
@@ -41,18 +48,23 @@ class Telegram:
         await eventually(lambda: any(answered == text for _, answered in self.answers), START_TIME)
 
     async def _get_updates(self, request: web.Request) -> web.Response:
-        offset = int(str((await request.post()).get("offset", 0)))
+        form = await request.post()
+        offset, limit = int(str(form.get("offset", 0))), int(str(form.get("limit", 100)))
+        if offset in self.failing_polls:
+            return failure(self.failing_polls.pop(offset))
         self._unconfirmed = {number: text for number, text in self._unconfirmed.items() if number >= offset}
         updates = [
             {"update_id": number, "message": {"message_id": number, "date": 1, "chat": CHAT, "text": text}}
             for number, text in self._unconfirmed.items()
         ]
-        return web.json_response({"ok": True, "result": updates})
+        if not updates:
+            await asyncio.sleep(int(str(form.get("timeout", 0))))
+        return web.json_response({"ok": True, "result": updates[:limit]})
 
     async def _send_message(self, request: web.Request) -> web.Response:
         _, pid, *_, text = str((await request.post())["text"]).split()
-        if text == self.rejected_text:
-            return web.json_response({"ok": False, "error_code": 403, "description": "blocked"}, status=403)
+        if text in self.failing_answers:
+            return failure(self.failing_answers.pop(text))
         self.answers.append((int(pid), text))
         if text == "two":
             await self.may_confirm.wait()
@@ -95,8 +107,18 @@ async def test_instance_stops_answering_when_its_lock_is_lost(telegram: Telegram
 
 
 async def test_failing_handler_does_not_block_later_messages(telegram: Telegram) -> None:
-    telegram.rejected_text = "two"
+    telegram.failing_answers = {"two": 403}
     instance = telegram.start_instance()
     await telegram.has_answered("four")
     assert "update 2 has failed" in instance.err
     assert [text for _, text in telegram.answers] == ["one", "three", "four"]
+
+
+async def test_temporary_errors_of_telegram_neither_lose_nor_repeat_an_answer(telegram: Telegram) -> None:
+    telegram.failing_answers = {"one": 429}
+    telegram.failing_polls = {3: 502, 4: 429}
+    telegram.may_confirm.set()
+    telegram.start_instance()
+    await telegram.has_answered("four")
+    assert not telegram.failing_answers and not telegram.failing_polls
+    assert [text for _, text in telegram.answers] == TEXTS

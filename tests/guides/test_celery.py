@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from aioelect import FencedLock
@@ -73,5 +74,18 @@ async def test_rejected_payment_is_retried_more_than_three_times(worker: Command
     await send(shell, "with guard.transaction(2**62, resource='order:7'): pass\npay.delay(7, 1, 10)")
     await wait_for_log(worker, "Retry in 0.1s: StaleToken", 5)
     execute(postgres, "DELETE FROM aioelect_fence")
+    await wait_for_log(worker, "succeeded", 1)
+    assert execute(postgres, "SELECT paid FROM orders WHERE id = 7") == [(10,)]
+
+
+async def test_payment_is_retried_after_the_database_has_closed_its_connection(
+    worker: Command, shell: Shell, postgres: str
+) -> None:
+    others = "FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    with psycopg.connect(postgres) as blocker:
+        blocker.execute("LOCK TABLE payments")
+        await send(shell, "pay.delay(7, 1, 10)")
+        await eventually(lambda: execute(postgres, f"SELECT pg_terminate_backend(pid) {others}"), PATIENCE)
+        await wait_for_log(worker, "Retry in 0.1s: OperationalError", 1)
     await wait_for_log(worker, "succeeded", 1)
     assert execute(postgres, "SELECT paid FROM orders WHERE id = 7") == [(10,)]

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.full
 
 ADDRESSES = [f"user{number:02}@example.com" for number in range(20)]
 REFUSED = "gone@example.com"
+UNDELIVERABLE = ["", "a@b@example.com", REFUSED]
 ADD_USERS = """
 INSERT INTO auth_user (username, email, password, first_name, last_name, is_superuser, is_staff, is_active, date_joined)
 SELECT address, address, '', '', '', false, false, true, now() FROM unnest(%s::text[]) AS address
@@ -89,7 +90,7 @@ async def test_workers_print_what_the_guide_shows(shell: Shell) -> None:
 async def test_interrupted_run_gives_each_user_one_invoice(
     fault: str, project: Path, mail: MailServer, shell: Shell, server: Server, postgres: str
 ) -> None:
-    execute(postgres, ADD_USERS, [REFUSED, *ADDRESSES])
+    execute(postgres, ADD_USERS, [*UNDELIVERABLE, *ADDRESSES])
     with (project / "shop/jobs.py").open("a") as jobs:
         jobs.write(WATCH_FOR_SHUTDOWN)
     scheduler = Scheduler(server.url, "shop")
@@ -117,6 +118,6 @@ async def test_interrupted_run_gives_each_user_one_invoice(
     (run,) = await eventually(lambda: scheduler.history("send_invoices"), PATIENCE)
     assert run.outcome == "succeeded"
     invoices = execute(postgres, "SELECT email, sent FROM shop_invoice JOIN auth_user u ON u.id = user_id ORDER BY 1")
-    assert invoices == [(REFUSED, False), *((address, True) for address in ADDRESSES)]
+    assert invoices == [(address, address in ADDRESSES) for address in UNDELIVERABLE + ADDRESSES]
     unconfirmed = [mail.recipients[9]] if fault == "kill" else []
     assert sorted(mail.recipients) == sorted(ADDRESSES + unconfirmed)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from aioelect import Elector
+from aioelect import Elector, FencedLock
 from aioelect.testing import Faults, MemoryStore
 from support.commands import PATIENCE
 from support.guides import load_block, read_block
@@ -53,6 +53,21 @@ async def test_client_is_disconnected_when_the_term_ends(end: str) -> None:
         else:
             await store.lose(term)
         assert await asyncio.wait_for(reader.read(), PATIENCE) == b""
+
+
+async def test_client_that_has_stopped_reading_does_not_delay_the_handover() -> None:
+    async def is_congested() -> bool:
+        writer.write(bytes(1_000_000))
+        await asyncio.sleep(0.05)
+        return writer.transport.get_write_buffer_size() > 3_000_000
+
+    store, port = MemoryStore(), free_port()
+    elector = Elector(store, "server", ttl=600, shutdown_timeout=600)
+    async with elector.running(load_server(port).work), connected(port) as (_, writer):
+        await eventually(is_congested, PATIENCE)
+        elector.resign()
+        async with FencedLock(store, "server", wait=PATIENCE):
+            writer.transport.abort()
 
 
 async def test_client_that_resets_its_connection_does_not_end_the_term() -> None:
