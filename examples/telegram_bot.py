@@ -8,9 +8,9 @@ The bot doesn't use `Dispatcher.start_polling()`. That method takes over SIGTERM
 when it is cancelled, so the previous leader would go on answering. Here, the leader's work fetches the updates itself,
 and passes them to the dispatcher one at a time.
 
-A deploy repeats no update, unless its handler outlasts the elector's `shutdown_timeout`. After a crash or a lost lock,
-the next leader may repeat one update, so make your handlers safe to repeat. As with `start_polling()`, an update whose
-handler fails is logged and dropped. That includes a handler that takes more than 30 s.
+A deploy normally repeats no update. If it cuts a handler short or its last request fails, or after a crash or a lost
+lock, the next leader may repeat one, so make your handlers safe to repeat. As with `start_polling()`, an update whose
+handler fails is logged and dropped. A handler also fails after 30 s, including any wait for Telegram's rate limit.
 
 Environment variables: BOT_TOKEN, REDIS_URL, TELEGRAM_URL (for a Bot API server of your own), and TTL (default 15), in
 seconds.
