@@ -90,7 +90,7 @@ async def test_asyncpg_query_frees_the_lock(address: dict[str, str], proxy: Prox
             proxy.black_hole()
             await connection.execute("SELECT 1")
 
-    pool = await load_settings("command_timeout", address | {": 30": ": 2"}).create_pool()
+    pool = await load_settings('"command_timeout"', address | {": 30": ": 2"}).create_pool()
     try:
         await assert_times_out(asyncio.create_task(query()), server)
     finally:
@@ -105,7 +105,7 @@ async def test_sqlalchemy_over_asyncpg_frees_the_lock(address: dict[str, str], p
             proxy.black_hole()
             await connection.execute(text("SELECT 2"))
 
-    engine = load_settings("command_timeout", address | {": 30": ": 2"}).engine
+    engine = load_settings('"command_timeout"', address | {": 30": ": 2"}).engine
     await assert_times_out(asyncio.create_task(query()), server)
 
 
