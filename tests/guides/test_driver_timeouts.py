@@ -1,6 +1,7 @@
 """With the timeouts of docs/guides/fencing.md, a query to a vanished server doesn't keep its lock."""
 
 import asyncio
+import traceback
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from types import ModuleType
@@ -111,5 +112,6 @@ async def test_sqlalchemy_over_asyncpg_frees_the_lock(address: dict[str, str], p
 
 async def assert_times_out(query: asyncio.Task[None], server: Server) -> None:
     await asyncio.wait([query], timeout=PATIENCE)
-    assert isinstance(query.exception(), TimeoutError)
+    # If asyncpg has closed the connection by the time of the rollback, that raises another error on top of the timeout.
+    assert "TimeoutError" in "".join(traceback.format_exception(query.exception()))
     assert await FencedLock(server.url, "stock").holder() is None
