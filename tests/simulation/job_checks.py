@@ -68,9 +68,12 @@ class Controls:
         elif isinstance(event, instrumentation.JobEnded) and event.outcome == "cancelled":
             self._cancelled_runs.append((event.name, event.due.timestamp(), self._world.now))
 
+    def acquired_at(self, run: Run) -> float:
+        return self._acquired_at[run.term.name, run.term.token]
+
     def note_start(self, run: Run) -> None:
         name, due = run.term.name, run.due.timestamp()
-        acquired_at = self._acquired_at[name, run.term.token]
+        acquired_at = self.acquired_at(run)
         self._first_attempts[name].setdefault(due, acquired_at)
         if self._health.data_lost:
             return
