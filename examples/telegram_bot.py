@@ -54,6 +54,7 @@ async def wait_out_rate_limit(
         try:
             return await make_request(bot, method)
         except TelegramRetryAfter as error:
+            logger.warning("Telegram's rate limit delays a request by %d s", error.retry_after)
             await asyncio.sleep(error.retry_after)
 
 

@@ -118,7 +118,8 @@ async def test_temporary_errors_of_telegram_neither_lose_nor_repeat_an_answer(te
     telegram.failing_answers = {"one": 429}
     telegram.failing_polls = {3: 502, 4: 429}
     telegram.may_confirm.set()
-    telegram.start_instance()
+    instance = telegram.start_instance()
     await telegram.has_answered("four")
+    assert instance.err.count("rate limit delays") == 2
     assert not telegram.failing_answers and not telegram.failing_polls
     assert [text for _, text in telegram.answers] == TEXTS
