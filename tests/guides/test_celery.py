@@ -1,6 +1,9 @@
 """The tasks of docs/guides/blocking.md, on a real worker with Celery's default settings."""
 
+import gzip
+import os
 import re
+import sys
 from pathlib import Path
 
 import psycopg
@@ -20,6 +23,7 @@ CREATE TABLE orders (id INT PRIMARY KEY, paid INT);
 CREATE TABLE payments (id INT PRIMARY KEY, order_id INT, amount INT);
 INSERT INTO orders VALUES (7, 0), (8, 0);
 """
+FOR_SLOW_MACHINES = "app.conf.worker_proc_alive_timeout = 60"
 
 
 @pytest.fixture
@@ -29,8 +33,7 @@ def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Comma
         "://localhost/app": postgres.removeprefix("postgresql"),
         "default_retry_delay=5": "default_retry_delay=0.1",
     }
-    for_slow_machines = "app.conf.worker_proc_alive_timeout = 60"
-    (tmp_path / "tasks.py").write_text(read_block("blocking.md", "def pay(", replacements) + for_slow_machines)
+    (tmp_path / "tasks.py").write_text(read_block("blocking.md", "def pay(", replacements) + FOR_SLOW_MACHINES)
     execute(postgres, TABLES + fence_table_sql())
     return shell.python("-m", "celery", "-A", "tasks", "worker", "--concurrency=4", "--loglevel=info")
 
@@ -89,3 +92,44 @@ async def test_payment_is_retried_after_the_database_has_closed_its_connection(
         await wait_for_log(worker, "Retry in 0.1s: OperationalError", 1)
     await wait_for_log(worker, "succeeded", 1)
     assert execute(postgres, "SELECT paid FROM orders WHERE id = 7") == [(10,)]
+
+
+# It stands in for a dump that is still running when its task is stopped, unless the file "quick" exists.
+PG_DUMP = """#!/bin/sh
+echo rows
+test -e quick && exit
+touch dumping
+exec sleep 600
+"""
+
+
+def pipeline(worker: Command) -> list[int]:
+    return [pid for pid, line in worker.family().items() if line.startswith(("bash", "sleep", "gzip"))]
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("stop", ["revoke", "soft time limit", "hard time limit"])
+async def test_pipeline_of_a_stopped_task_ends_before_its_lock_is_free(
+    shell: Shell, server: Server, tmp_path: Path, stop: str
+) -> None:
+    code = read_block("blocking.md", "def back_up(", {"redis://localhost": server.url})
+    (tmp_path / "tasks.py").write_text(code + FOR_SLOW_MACHINES)
+    (tmp_path / "pg_dump").write_text(PG_DUMP)
+    (tmp_path / "pg_dump").chmod(0o700)
+    command = "-m", "celery", "-A", "tasks", "worker", "--concurrency=1", "--loglevel=info"
+    worker = shell.python(*command, PATH=f"{tmp_path}:{os.environ['PATH']}")
+    await send(shell, "back_up.apply_async(task_id='first')")
+    await eventually(lambda: (tmp_path / "dumping").exists() and len(pipeline(worker)) == 3, PATIENCE)
+
+    # A time limit might pass before the pipeline has started, so the test sends the signals of Celery's two limits.
+    number = {"revoke": "SIGTERM", "soft time limit": "SIGUSR1", "hard time limit": "SIGKILL"}[stop]
+    await send(shell, f"app.control.revoke('first', terminate=True, signal={number!r})")
+    async with FencedLock(server.url, "backup", wait=PATIENCE):
+        assert not pipeline(worker)
+    assert not (tmp_path / "latest.gz").exists()
+
+    (tmp_path / "quick").touch()
+    await send(shell, "back_up.delay()")
+    await wait_for_log(worker, "succeeded", 1)
+    assert gzip.decompress((tmp_path / "latest.gz").read_bytes()) == b"rows\n"
