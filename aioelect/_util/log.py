@@ -1,5 +1,31 @@
-"""The logger of the whole package."""
+"""The library's logger, and the throttling of repeated messages."""
 
 import logging
+from weakref import WeakKeyDictionary
+
+from aioelect._util import clock
 
 logger = logging.getLogger("aioelect")
+
+_BURST = 3
+_WINDOW = 60.0
+
+# For each source and type of message: when the current throttling window began, and the number of messages since then.
+_windows: WeakKeyDictionary[object, dict[object, tuple[float, int]]] = WeakKeyDictionary()
+
+
+def log_throttled(source: object, topic: object, level: int, message: str, *args: object) -> None:
+    """Log the first few messages per minute at `level`, and any further messages at DEBUG.
+
+    Messages are counted separately for each combination of `source`, such as a store, and `topic`.
+    """
+    windows = _windows.setdefault(source, {})
+    now = clock.now()
+    began, count = windows.get(topic, (now, 0))
+    if now - began >= _WINDOW:
+        began = now
+        count = 0
+    windows[topic] = began, count + 1
+    if count == _BURST - 1:
+        message += " (similar messages are logged at DEBUG level for up to a minute)"
+    logger.log(level if count < _BURST else logging.DEBUG, message, *args)

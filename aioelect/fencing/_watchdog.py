@@ -5,8 +5,8 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aioelect._core.event_log import log_throttled
 from aioelect._util.cancel import Interrupter
+from aioelect._util.log import log_throttled
 
 _PATIENCE = 2.0  # how long after the timeout we still wait for the server's own error, or for its reply to a commit
 _GRACE = 3.0  # the time for a cancelled driver to clean up; SQLAlchemy takes 2 s to close a dead connection

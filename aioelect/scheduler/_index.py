@@ -4,9 +4,9 @@ import logging
 from collections.abc import Callable
 
 from aioelect._arguments import StoreLike, make_context
-from aioelect._core.event_log import log_throttled
 from aioelect._core.names import check_name
 from aioelect._services.records import Records
+from aioelect._util.log import log_throttled
 from aioelect.errors import ConfigurationError
 from aioelect.scheduler._record import record_name
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from aioelect._core.context import LockContext
-from aioelect._core.event_log import log_throttled
 from aioelect._core.names import job_lock_name
 from aioelect._core.protocols import Hint
 from aioelect._services.records import Records
+from aioelect._util.log import log_throttled
 from aioelect.instrumentation import JobScheduled, JobUnscheduled
 from aioelect.scheduler import _assignment, _rules
 from aioelect.scheduler._job import Job
