@@ -1,1 +1,1 @@
-"""`aioelect run`: runs a command, and makes sure that it never outlives its lock. See `_core/program.py`."""
+"""`aioelect run`: runs a command, and makes sure that it never outlives its lock. See `_process/program.py`."""

@@ -3,14 +3,12 @@
 import os
 import signal
 from collections.abc import Sequence
-from typing import cast
 
 from aioelect import Term
 from aioelect._cli.exits import Exit
 from aioelect._cli.output import warn
-from aioelect._core import supervisor
-from aioelect._core.lifecycle import Lifecycle
-from aioelect._core.program import Program
+from aioelect._process import supervisor
+from aioelect._process.program import Program
 from aioelect._term import lifecycle_of
 
 
@@ -34,7 +32,7 @@ class Child:
         If this call is cancelled, it still waits until all of the command's processes have exited.
         """
         self._program = Program(
-            cast(Lifecycle, lifecycle_of(term)),
+            lifecycle_of(term),
             self._command,
             self._shutdown_timeout,
             foreground=_is_interactive(),
