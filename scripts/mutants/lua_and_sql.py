@@ -1,9 +1,10 @@
 """Lists the mutants of a Lua or SQL file. Each has one condition negated, or one write removed."""
 
 import re
-from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
+
+from scripts.mutants.mutant import Mutant, numbered
 
 _LUA_CONDITION = re.compile(r"\b(?:if|elseif|while) ")
 # A call is a write if it sends one of these commands, or if nothing uses its result.
@@ -30,33 +31,18 @@ class Edit(NamedTuple):
     source: str
 
 
-class Mutant(NamedTuple):
-    """A changed file. Its name quotes the code, so that it stays the same when lines move."""
-
-    file: str
-    line: int
-    name: str
-    source: str
-
-    def __str__(self) -> str:
-        return f"{self.file}:{self.line}: {self.name}"
-
-
-def mutants_of(file: str, source: str) -> Iterator[Mutant]:
-    """Yield the mutants of a file, from top to bottom."""
+def mutants_of(file: str, source: str) -> list[Mutant]:
+    """Return the mutants of a file, from top to bottom."""
     code = re.sub(r"--.*", lambda comment: " " * len(comment[0]), source)  # the same positions, without comments
     edits = _lua_edits(source, code) if file.endswith(".lua") else _sql_edits(source, code)
-    seen = Counter[str]()
+    mutants = []
     for edit in sorted(edits, key=lambda edit: edit.start):
         quote = " ".join(code[edit.start : edit.end].replace("{schema}.", "").split())
         routines = re.findall(r"(?:FUNCTION|PROCEDURE) \{schema\}\.(\w+)", code[: edit.start])
-        name = f"{edit.verb} {quote[:70].rstrip()}"
-        if routines:
-            name = f"{routines[-1]}: {name}"
-        seen[name] += 1
-        if seen[name] > 1:
-            name += f" #{seen[name]}"
-        yield Mutant(file, code.count("\n", 0, edit.start) + 1, name, edit.source)
+        line = code.count("\n", 0, edit.start) + 1
+        description = f"{edit.verb} {quote[:70].rstrip()}"
+        mutants.append(Mutant(file, line, routines[-1] if routines else "", description, edit.source))
+    return numbered(mutants)
 
 
 def _lua_edits(source: str, code: str) -> Iterator[Edit]:
