@@ -139,7 +139,7 @@ class Supervisor:
                 signal.raise_signal(signal.SIGKILL)
             if foreground:
                 give_terminal(os.getpid())
-            self._report(f"started {os.getpid()}")
+            self._report(f"started {os.getpid()}")  # if the holder has closed the socket, SIGPIPE ends this process
 
         def start(argv: list[str]) -> subprocess.Popen[bytes]:
             # preexec_fn is safe, since this process has no threads.

@@ -12,14 +12,15 @@ import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from subprocess import PIPE, STDOUT, CalledProcessError
+from subprocess import PIPE, STDOUT, CalledProcessError, Popen
+from typing import Any
 
 import pytest
 
 from aioelect import AioelectError, ConfigurationError, Elector, FencedLock, Lease, LeaseLost, NotHeld, Term, UsageError
 from aioelect.testing import MemoryStore
 from support.commands import PATIENCE, Shell
-from support.processes import spawn
+from support.processes import freeze, spawn
 from support.wait import eventually, eventually_sync
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -220,6 +221,23 @@ async def test_program_is_killed_if_ctrl_c_interrupts_the_call(term: Term) -> No
     with pytest.raises(KeyboardInterrupt):
         call.throw(KeyboardInterrupt())
     await eventually(lambda: not survivors(), PATIENCE)
+
+
+async def test_program_does_not_start_if_a_signal_interrupts_the_start_of_its_supervisor(
+    term: Term, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_and_raise(*args: Any, **options: Any) -> None:
+        supervisors.append(Popen(*args, **options))
+        freeze(supervisors[0])
+        raise TimeoutError  # as the handler of Celery's soft time limit may
+
+    supervisors: list[Popen[bytes]] = []
+    monkeypatch.setattr("subprocess.Popen", start_and_raise)
+    with pytest.raises(TimeoutError):
+        await term.run_process(["touch", "started"])
+    supervisors[0].send_signal(signal.SIGCONT)
+    supervisors[0].wait(PATIENCE)
+    assert not Path("started").exists()
 
 
 @pytest.mark.full

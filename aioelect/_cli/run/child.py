@@ -31,15 +31,14 @@ class Child:
 
         If this call is cancelled, it still waits until all of the command's processes have exited.
         """
-        self._program = Program(
-            lifecycle_of(term),
-            self._command,
-            self._shutdown_timeout,
-            foreground=_is_interactive(),
-            close_fds=False,  # the command inherits the file descriptors of our parent process
-            process_group=0,
-        )
+        self._program = Program(lifecycle_of(term), self._command)
         with self._program as program:
+            program.start(
+                self._shutdown_timeout,
+                foreground=_is_interactive(),
+                close_fds=False,  # the command inherits the file descriptors of our parent process
+                process_group=0,
+            )
             try:
                 code = await term.to_thread(program.wait)
             except OSError as error:
