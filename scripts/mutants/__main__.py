@@ -5,6 +5,7 @@ build/mutants, so an interrupted run continues where it stopped. Remove that fol
 """
 
 import argparse
+import math
 import os
 import sys
 import time
@@ -25,6 +26,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 HARMLESS = Path(__file__).with_name("harmless.toml")
+# Over a thousand tests reach some lines. A mutant that is expected to survive gets only this many seconds of them.
+HARMLESS_BUDGET = 2.0
 COLUMNS = "killed", "harmless", "SURVIVED", "INVALID"
 
 
@@ -49,14 +52,14 @@ def profile_tests(pool: Executor, judge: Judge, tests: Sequence[str]) -> None:
 
 def column_of(mutant: Mutant, verdict: Verdict, harmless: Sequence[str]) -> str:
     """Return one of `COLUMNS`."""
-    if verdict.outcome == "survived" and any(is_listed(mutant, entry) for entry in harmless):
+    if verdict.outcome == "survived" and is_listed(mutant, harmless):
         return "harmless"
     return "killed" if verdict.outcome == "killed" else verdict.outcome.upper()
 
 
-def is_listed(mutant: Mutant, entry: str) -> bool:
-    """Return whether an entry of harmless.toml names this mutant, its function or its file."""
-    return f"{mutant.name}: ".startswith(f"{entry}: ")
+def is_listed(mutant: Mutant, entries: Sequence[str]) -> bool:
+    """Return whether one of these entries of harmless.toml names the mutant, its function or its file."""
+    return f"{mutant.name}: ".startswith(tuple(f"{entry}: " for entry in entries))
 
 
 def report(workspace: Workspace, verdicts: dict[Mutant, Verdict], harmless: Sequence[str]) -> bool:
@@ -72,7 +75,7 @@ def report(workspace: Workspace, verdicts: dict[Mutant, Verdict], harmless: Sequ
     killed = {mutant for mutant, verdict in verdicts.items() if verdict.outcome == "killed"}
     others = workspace.mutants.keys() - killed
     for entry in harmless:
-        if not any(is_listed(mutant, entry) for mutant in others):
+        if not any(is_listed(mutant, [entry]) for mutant in others):
             print(f"{HARMLESS.name} lists a mutant that was killed or no longer exists: {entry}")
     total = sum(counts.values(), Counter[str]())
     print(f"\n{'':12}" + "".join(f"{column:>10}" for column in COLUMNS))
@@ -86,7 +89,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="make mutants", description=__doc__)
     parser.add_argument("words", nargs="*", help="test only the mutants whose file:line: name contains one of these")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="mutants at once (default: %(default)s)")
-    parser.add_argument("--budget", type=float, default=30, help="seconds of tests per Python mutant (default: 30)")
+    parser.add_argument("--budget", type=float, default=math.inf, help="seconds of tests per mutant (default: all)")
     options = parser.parse_args()
     groups = tomllib.loads(HARMLESS.read_text())["harmless"]
     harmless = [entry for group in groups for entry in group["mutants"]]
@@ -98,14 +101,16 @@ def main() -> None:
             parser.error("no mutant matches")
         pool = ThreadPoolExecutor(options.jobs)
         stack.callback(pool.shutdown, cancel_futures=True)
-        judge = Judge(workspace, options.budget)
+        judge = Judge(workspace)
         collected = pool.submit(workspace.session).result().tests
         areas = {workspace.mutants[mutant] for mutant in mutants}
         profile_tests(pool, judge, sorted({test for area in areas for test in judge.select(area, collected)}))
 
-        verdicts = {mutant: verdict for mutant in mutants if (verdict := judge.earlier_verdict(mutant))}
-        print(f"Testing {len(mutants) - len(verdicts)} mutants; {len(verdicts)} have a verdict from an earlier run")
-        for progress, mutant, verdict in in_parallel(pool, judge.judge, [m for m in mutants if m not in verdicts]):
+        budgets = {mutant: HARMLESS_BUDGET if is_listed(mutant, harmless) else options.budget for mutant in mutants}
+        verdicts = {m: verdict for m in mutants if (verdict := judge.earlier_verdict(m, budgets[m]))}
+        remaining = [mutant for mutant in mutants if mutant not in verdicts]
+        print(f"Testing {len(remaining)} mutants; {len(verdicts)} have a verdict from an earlier run")
+        for progress, mutant, verdict in in_parallel(pool, lambda m: judge.judge(m, budgets[m]), remaining):
             verdicts[mutant] = verdict
             detail = ": ".join(filter(None, [verdict.test, verdict.reason]))
             print(f"{progress} {column_of(mutant, verdict, harmless)} {mutant}\n    {detail}")

@@ -35,7 +35,8 @@ CORE = (
     "stores/postgres/test_advisory.py",
     "stores/redis/test_queue.py",
     "guides/test_several_locks.py",
-    "testing/",
+    "testing/test_faults.py",
+    "testing/test_virtual.py",
     "test_health.py",
     "test_fastapi.py",
 )
@@ -59,6 +60,7 @@ LOCKS = (
     "stores/redis/client/test_cluster.py broadcast",
     "stores/redis/client/test_cluster.py woken",
 )
+DATA_LOSS = (*LOCKS, "stores/redis/test_replicas.py")
 PERMITS = ("stores/redis/test_permits.py",)
 READERS = (
     "stores/test_contract.py reader [redis]",
@@ -90,7 +92,7 @@ AREAS = (
     Area("guards", ("fencing/*.py", "fencing/_drivers/*.py", "blocking/_guard.py"), GUARDS),
     Area("campaign", ("_services/campaign.py", "_services/failures.py"), CORE),
     Area("quorum", ("stores/_redis/quorum/*.py",), QUORUM),
-    Area("data loss", ("stores/_redis/data_loss.py", "stores/_redis/requests.py acquire _note_token"), LOCKS),
+    Area("data loss", ("stores/_redis/data_loss.py", "stores/_redis/requests.py acquire _note_token"), DATA_LOSS),
     Area("scheduler", ("scheduler/_rules.py", "scheduler/_runner.py", "scheduler/_call.py"), CORE),
     Area("partitions", ("_group/consumers.py", "_group/assignment.py"), CORE),
     Area("Lua", ("stores/_redis/lua/common/*.lua",), LUA + LOCKS + READERS + PERMITS),
@@ -104,6 +106,10 @@ AREAS = (
     Area("SQL", ("stores/_postgres/locks.sql",), SQL + POSTGRES_LOCKS + POSTGRES_READERS),
     Area("SQL", ("stores/_postgres/readers.sql",), SQL + POSTGRES_READERS),
 )
+
+# The supervisor kills the processes that these functions return. A mutant that returns too many would kill every
+# process of the user who runs the tests, so add any other function that chooses processes or files to destroy.
+TOO_DANGEROUS = {"_descendants_outside"}
 
 # Other versions and other seeds only cost time. A test that plants a bug depends on the exact text of the source, and
 # one that counts bytecodes would count those of the switches.

@@ -2,6 +2,7 @@
 
 import faulthandler
 import json
+import math
 import multiprocessing
 import os
 import signal
@@ -16,8 +17,6 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import pytest
-
-TIMED_OUT = "it has timed out"
 
 _PYTEST = "--tb=line --assert=plain --timeout=0 -p asyncio -p timeout -p no:cacheprovider -p no:faulthandler"
 # The fixtures of this test stay alive in the session, so that not every run has to start its own servers.
@@ -39,11 +38,12 @@ class Limit(NamedTuple):
     cpu_seconds: float
 
 
-class Failure(NamedTuple):
-    """A test that has failed or hung, and the reason."""
+class Result(NamedTuple):
+    """The result of a test. `failure` says why it has failed, and is empty if it has passed."""
 
     test: str
-    reason: str
+    failure: str
+    seconds: float = 0.0
 
 
 class Session:
@@ -51,12 +51,10 @@ class Session:
 
     Attributes:
         tests: the node IDs of the collected tests.
-        duration: how many seconds the last test took, if it has passed.
     """
 
     def __init__(self, folder: Path, paths: Collection[str], fixtures: str) -> None:
         self.folder = folder
-        self.duration = 0.0
         (folder / "tests/test_warm_up.py").write_text(_WARM_UP.format(fixtures))
         self._connection, theirs = _FORKS.Pipe()
         self._process = _FORKS.Process(target=_serve, args=(folder, ["tests/test_warm_up.py", *paths], theirs))
@@ -67,12 +65,11 @@ class Session:
         except EOFError:
             raise RuntimeError(f"pytest could not start:\n{(folder / 'output').read_text()}") from None
 
-    def run(self, limits: Sequence[Limit]) -> Failure | None:
-        """Run tests in a new process, until one fails. Return None if all of them pass."""
-        self._connection.send(limits)
+    def run(self, limits: Sequence[Limit], until: float = math.inf) -> Result:
+        """Run tests in a new process, until one fails or `time.monotonic()` passes `until`. Return the last result."""
+        self._connection.send((limits, until))
         self._connection.recv()
-        test, reason, self.duration = json.loads((self.folder / "progress").read_text().splitlines()[-1])
-        return Failure(test, reason) if reason else None
+        return Result(*json.loads((self.folder / "progress").read_text().splitlines()[-1]))
 
     def close(self) -> None:
         """End the process, and stop its servers."""
@@ -111,10 +108,10 @@ class _Plugin:
         self._connection.send(list(by_name))
         with suppress(EOFError, ConnectionError):
             while True:
-                limits = self._connection.recv()
+                limits, until = self._connection.recv()
                 self._progress.unlink(missing_ok=True)
                 if (child := os.fork()) == 0:
-                    self._run([(by_name[limit.test], limit) for limit in limits], warm_up)
+                    self._run([(by_name[limit.test], limit) for limit in limits], until, warm_up)
                 os.waitpid(child, 0)
                 with suppress(ProcessLookupError):
                     os.killpg(child, signal.SIGKILL)
@@ -126,28 +123,28 @@ class _Plugin:
             crash = getattr(report.longrepr, "reprcrash", None)
             reason = f"{Path(crash.path).name}:{crash.lineno}: {crash.message}" if crash else str(report.longrepr)
             self._failure = reason.partition("\n")[0][:200]
-            self._note(report.nodeid, self._failure)  # the teardown may hang
+            self._note(Result(report.nodeid, self._failure))  # the teardown may hang
 
-    def _run(self, tests: list[tuple[pytest.Item, Limit]], warm_up: pytest.Item) -> NoReturn:
+    def _run(self, tests: list[tuple[pytest.Item, Limit]], until: float, warm_up: pytest.Item) -> NoReturn:
         from support.processes import killing_descendants  # noqa: PLC0415 - it is in the copy of the project
 
         try:
             os.setsid()
             with killing_descendants():
                 for item, limit in tests:
-                    self._note(item.nodeid, TIMED_OUT)  # this stays the last line if the process ends during the test
+                    self._note(Result(item.nodeid, "it has hung, or ended its process"))  # unless another line follows
                     faulthandler.dump_traceback_later(limit.seconds, exit=True, file=2)
                     signal.setitimer(signal.ITIMER_PROF, limit.cpu_seconds)
                     began = time.monotonic()
                     # If no test seemed to follow, pytest would stop the session's servers.
                     item.ihook.pytest_runtest_protocol(item=item, nextitem=warm_up)
-                    self._note(item.nodeid, self._failure, time.monotonic() - began)
-                    if self._failure:
+                    self._note(Result(item.nodeid, self._failure, time.monotonic() - began))
+                    if self._failure or time.monotonic() > until:
                         break
                 os._exit(0)
         finally:
             os._exit(1)
 
-    def _note(self, test: str, reason: str, duration: float = 0.0) -> None:
+    def _note(self, result: Result) -> None:
         with self._progress.open("a") as file:
-            print(json.dumps([test, reason, duration]), file=file)
+            print(json.dumps(result), file=file)

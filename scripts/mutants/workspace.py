@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from scripts.mutants import lua_and_sql, python
-from scripts.mutants.areas import AREAS, Area
+from scripts.mutants.areas import AREAS, TOO_DANGEROUS, Area
 from scripts.mutants.mutant import Mutant
 from scripts.mutants.session import Session
 
@@ -32,7 +32,7 @@ class Workspace:
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         self._snapshot = self._folder / "snapshot"
         self._of_thread = threading.local()
-        for name in "aioelect", "tests", "docs", "examples":
+        for name in "aioelect", "tests", "deploy", "docs", "examples":
             shutil.copytree(ROOT / name, self._snapshot / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy(ROOT / "pyproject.toml", self._snapshot)
         shutil.copy(Path(__file__).with_name("switches.py"), self._snapshot / "mutant_switches.py")
@@ -98,7 +98,8 @@ class Workspace:
                         path.write_text(source)
                     else:
                         mutants = lua_and_sql.mutants_of(file, path.read_text())
-                    self.mutants |= dict.fromkeys(mutants, area)
+                    self.mutants |= {mutant: area for mutant in mutants if mutant.function not in TOO_DANGEROUS}
+        self._switch_count = next(numbers)
         if unlisted:
             raise SystemExit(f"add {unlisted.pop().relative_to(package)} to areas.py")
 
@@ -110,7 +111,7 @@ class Workspace:
         return folder
 
     def _set_switches(self, folder: Path, on: int | None = None) -> None:
-        switches = bytearray(2 * len(self.mutants))
+        switches = bytearray(2 * self._switch_count)
         if on is not None:
             switches[2 * on] = 1
         with (folder / "switches").open("r+b") as file:  # truncating it would crash the processes that have mapped it
