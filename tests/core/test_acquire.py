@@ -14,12 +14,13 @@ from aioelect import (
     LeaseLost,
     NotAcquired,
     Semaphore,
+    StoreRejected,
     StoreUnavailable,
     UsageError,
 )
 from aioelect.stores.abc import Claim, Granted, Held, Hint
 from aioelect.testing import Faults, MemoryStore, pause, virtual_time
-from support.virtual import forever, is_held, stopwatch
+from support.virtual import forever, ignore_cancellation, is_held, stopwatch
 
 locks_and_semaphores = pytest.mark.parametrize(
     "kind", [FencedLock, partial(Semaphore, permits=1)], ids=["lock", "semaphore"]
@@ -268,3 +269,66 @@ async def test_second_acquire_in_one_task_warns_after_a_ttl(caplog: pytest.LogCa
     await lock.acquire()
     (message,) = caplog.messages
     assert "possible deadlock" in message
+
+
+@virtual_time
+async def test_waiter_raises_if_the_store_begins_to_reject_it() -> None:
+    faults = Faults(store := MemoryStore())
+    async with FencedLock(store, "a"):
+        waiting = asyncio.create_task(FencedLock(faults, "a").acquire())
+        await asyncio.sleep(1)
+        faults.fail_next(request="acquire", error=StoreRejected("wrong password"))
+    with pytest.raises(StoreRejected):
+        await waiting
+
+
+@virtual_time
+async def test_tasks_in_the_local_queue_outlast_an_outage() -> None:
+    faults = Faults(MemoryStore())
+    faults.fail_next(5, request="acquire")
+    await asyncio.gather(*(hold(FencedLock(faults, "a"), 0) for _ in range(3)))
+
+
+@virtual_time
+async def test_task_may_wait_in_the_local_queue_inside_the_block_of_another_lock() -> None:
+    store = MemoryStore()
+    holding = asyncio.create_task(hold(FencedLock(store, "b"), 5))
+    await asyncio.sleep(1)
+    async with FencedLock(store, "a"), FencedLock(store, "b"):
+        assert holding.done()
+
+
+@virtual_time
+async def test_loss_that_the_store_reports_during_the_release_is_ignored() -> None:
+    lost = asyncio.Future[None]()
+    faults = Faults(ScriptedStore(Granted(1, lost=lost)))
+    async with FencedLock(faults, "a"):
+        faults.delay(0, 0.5)
+        asyncio.get_running_loop().call_later(0.1, lost.set_result, None)
+    assert lost.done()
+
+
+@virtual_time
+async def test_local_task_waits_for_the_cleanup_of_a_lost_lock() -> None:
+    faults, elapsed = Faults(MemoryStore()), stopwatch()
+    with pytest.raises(LeaseLost):
+        async with FencedLock(faults, "a", ttl=10) as term:
+            waiting = asyncio.create_task(FencedLock(faults, "a").acquire())
+            try:
+                await faults.lose(term)
+                await forever()
+            finally:
+                await asyncio.sleep(0.5)
+                assert not waiting.done()
+    await (await waiting).release()
+    assert elapsed() == 0.5
+
+
+@virtual_time
+async def test_local_task_gets_an_expired_lease_although_its_block_hangs() -> None:
+    store = MemoryStore()
+    with pytest.raises(LeaseLost):
+        async with Lease(store, "a", ttl=10):
+            waiting = asyncio.create_task(Lease(store, "a").acquire())
+            await ignore_cancellation(12)
+            assert waiting.done()

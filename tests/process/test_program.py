@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE, STDOUT, CalledProcessError, Popen
@@ -18,7 +19,8 @@ from typing import Any
 import pytest
 
 from aioelect import AioelectError, ConfigurationError, Elector, FencedLock, Lease, LeaseLost, NotHeld, Term, UsageError
-from aioelect.testing import MemoryStore
+from aioelect.stores.abc import Claim, Granted
+from aioelect.testing import MemoryStore, suspend, virtual_time
 from support.commands import PATIENCE, Shell
 from support.processes import freeze, spawn
 from support.wait import eventually, eventually_sync
@@ -140,8 +142,19 @@ async def test_program_gets_its_streams_folder_and_environment(term: Term, monke
     script = "cat; pwd; echo $OURS $GIVEN $AIOELECT_NAME $AIOELECT_TOKEN >&2"
     with Path("in").open() as stdin, Path("out").open("w") as stdout:
         command: list[str | Path] = [Path("/bin/sh"), "-c", script]
-        await term.run_process(command, stdin=stdin, stdout=stdout, stderr=STDOUT, cwd="/", env={"GIVEN": "given"})
+        env = {"GIVEN": "given", "AIOELECT_NAME": "outer", "AIOELECT_TOKEN": "1"}  # as under `aioelect run`
+        await term.run_process(command, stdin=stdin, stdout=stdout, stderr=STDOUT, cwd="/", env=env)
     assert Path("out").read_text() == f"input\n/\ngiven job {term.token}\n"
+
+
+async def test_program_gets_an_empty_token_if_the_store_issues_none() -> None:
+    class WithoutTokens(MemoryStore):
+        async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted:
+            await super().acquire(claim, queue=queue, timeout=timeout)
+            return Granted(None)
+
+    async with FencedLock(WithoutTokens(), "job", ttl=600) as term:
+        await term.run_process(["sh", "-c", 'test "$AIOELECT_TOKEN" = ""'])
 
 
 async def test_shell_commands_and_pipes_are_rejected(term: Term) -> None:
@@ -296,6 +309,20 @@ async def test_program_that_a_loss_has_stopped_does_not_count_as_finished(until_
     assert signals() == 1
 
 
+async def test_loss_tells_a_grandchild_in_another_session_to_stop() -> None:
+    store = MemoryStore()
+    term = await Lease(store, "job", ttl=6000).acquire()
+    running = await start(term, ["sh", "-c", 'trap : TERM; setsid "$@" & wait; wait', "sh", *SERVER])
+    await store.force_release("job", term.token, timeout=1)
+    try:
+        with pytest.raises(LeaseLost):
+            await term.renew()
+        await eventually(signals, PATIENCE)
+    finally:
+        Path("done").write_text("0")
+        await asyncio.gather(running, return_exceptions=True)
+
+
 async def test_program_that_a_service_manager_has_stopped_does_not_count_as_finished(term: Term) -> None:
     running = await start(term, SERVER)
     (program,) = pids()
@@ -339,6 +366,24 @@ async def test_cancelled_work_can_run_a_program_to_clean_up() -> None:
     assert not cleaning.exception() and not signals()
 
 
+async def test_cleanup_program_that_a_loss_has_stopped_does_not_count_as_finished() -> None:
+    store = MemoryStore()
+    with pytest.raises(LeaseLost):
+        async with FencedLock(store, "job", ttl=600) as term:
+            term.resign()
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(600)
+            cleaning = await start(term, SERVER)
+            await store.force_release("job", term.token, timeout=1)
+            try:
+                await term.renew()
+            finally:
+                eventually_sync(signals, PATIENCE)
+                Path("done").write_text("0")
+    with pytest.raises(LeaseLost):
+        await cleaning
+
+
 @pytest.mark.full
 async def test_program_is_killed_while_the_loop_is_blocked() -> None:
     term = await FencedLock(MemoryStore(), "job", ttl=15).acquire()
@@ -348,6 +393,25 @@ async def test_program_is_killed_while_the_loop_is_blocked() -> None:
     assert time.monotonic() < expires_at
     with pytest.raises(LeaseLost):
         await running
+
+
+@virtual_time
+async def test_loss_is_raised_although_the_event_loop_has_not_noticed_it() -> None:
+    term = await Lease(MemoryStore(), "job", ttl=600).acquire()
+    running = await start(term, SERVER, until_stopping=True)
+    suspend(600)
+    Path("done").write_text("0")
+    with pytest.raises(LeaseLost):
+        await running
+
+
+@virtual_time
+async def test_supervisor_that_starts_after_the_deadline_starts_no_program() -> None:
+    term = await Lease(MemoryStore(), "job", ttl=600).acquire()
+    suspend(term.remaining() - 0.0001)  # no Python starts that fast
+    with pytest.raises(LeaseLost):
+        await term.run_process(["touch", "started"])
+    assert not Path("started").exists()
 
 
 async def test_program_ends_if_the_supervisor_is_killed(term: Term) -> None:
@@ -371,13 +435,14 @@ async def main():
         if os.fork() == 0:
             sys.stdin.read()
             os._exit(0)
-        signal.raise_signal(signal.SIGKILL)
+        os.kill(int(sys.argv[1]) * os.getpid(), signal.SIGKILL)
 
 asyncio.run(main())
 """
 
 
-def test_kill_9_ends_all_descendants_although_a_forked_child_lives_on() -> None:
-    with spawn([sys.executable, "-c", HOLDER], stdin=PIPE) as holder:
+@pytest.mark.parametrize("sign", ["1", "-1"], ids=["a forked child lives on", "it hits the process group"])
+def test_kill_9_ends_all_descendants(sign: str) -> None:
+    with spawn([sys.executable, "-c", HOLDER, sign], stdin=PIPE) as holder:
         assert holder.wait(PATIENCE) == -signal.SIGKILL
         eventually_sync(lambda: not survivors(), PATIENCE)

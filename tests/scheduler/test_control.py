@@ -209,15 +209,16 @@ async def test_cancel_without_a_run_returns_none() -> None:
     assert shop.outcomes == ["succeeded"]
 
 
+@pytest.mark.parametrize("duration", [99, 99.99], ids=["between the runs", "during the next run"])
 @from_midnight
-async def test_a_delayed_cancel_request_never_cancels_the_next_run() -> None:
-    shop = Shop(lambda _: asyncio.sleep(99))
+async def test_a_delayed_cancel_request_never_cancels_the_next_run(duration: float) -> None:
+    shop = Shop(lambda _: asyncio.sleep(duration))
     slow = Faults(shop.store)
     slow.delay(0, 0.9)
     async with shop.instance().running():
-        await asyncio.sleep(198.5)
+        await asyncio.sleep(99.5 + duration)
         run = await Scheduler(slow, "shop").cancel("work")
-        await asyncio.sleep(99)
+        await asyncio.sleep(100)
     assert run and run.outcome == "succeeded"
     assert shop.outcomes[:2] == ["succeeded"] * 2
 
