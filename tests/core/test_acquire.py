@@ -283,10 +283,38 @@ async def test_waiter_raises_if_the_store_begins_to_reject_it() -> None:
 
 
 @virtual_time
-async def test_tasks_in_the_local_queue_outlast_an_outage() -> None:
+async def test_patient_task_outlasts_an_outage_in_which_the_task_ahead_of_it_gives_up() -> None:
     faults = Faults(MemoryStore())
-    faults.fail_next(5, request="acquire")
-    await asyncio.gather(*(hold(FencedLock(faults, "a"), 0) for _ in range(3)))
+    faults.fail_next(1000, request="acquire")
+    hasty, patient = [asyncio.create_task(hold(FencedLock(faults, "a", wait=wait), 0)) for wait in (1, None)]
+    with pytest.raises(StoreUnavailable):
+        await hasty
+    faults.heal()
+    await patient
+
+
+@virtual_time
+async def test_try_acquire_does_not_fail_because_of_an_earlier_holder() -> None:
+    faults = Faults(MemoryStore())
+    lock = FencedLock(faults, "a")
+    async with lock:
+        cancelled = asyncio.create_task(lock.acquire())
+        await asyncio.sleep(1)
+        faults.delay(0.2)
+        faults.drop_replies(1, request="acquire")
+    trying = asyncio.create_task(hold(FencedLock(faults, "a", wait=0), 0))
+    await asyncio.sleep(0.1)
+    cancelled.cancel()
+    await trying
+
+
+@virtual_time
+async def test_task_with_one_permit_may_wait_for_another() -> None:
+    store = MemoryStore()
+    holding = asyncio.create_task(hold(Semaphore(store, "a", permits=2), 5))
+    await asyncio.sleep(1)
+    async with Semaphore(store, "a", permits=2), Semaphore(store, "a", permits=2):
+        assert holding.done()
 
 
 @virtual_time

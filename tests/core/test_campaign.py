@@ -206,3 +206,11 @@ async def test_warnings_about_returned_work_are_throttled_for_each_group(caplog:
     async with Partitions(store, "a", count=8).running(consume), Partitions(store, "b", count=8).running(consume):
         await asyncio.sleep(50)
     assert sorted(message.split(":")[2] for message in caplog.messages if RETURNED in message) == sorted("ab" * 3)
+
+
+@virtual_time
+async def test_unknown_rejection_is_retried_from_the_start() -> None:
+    faults = Faults(MemoryStore())
+    faults.fail_next(3, error=StoreRejected("a temporary limit", reason="unknown"))
+    async with Elector(faults, "a").lead() as term:
+        assert term.is_valid
