@@ -110,9 +110,11 @@ async def test_route_of_a_replaced_leader_does_not_overwrite_newer_data(server: 
 
 
 async def test_restarted_leader_does_not_keep_forwarding_to_itself(server: Server) -> None:
+    app = make_app(server.url, "http://instance")
     async with (
-        serving(make_app(server.url, "http://instance")) as restarted,  # without its lifespan, it doesn't campaign
+        serving(app) as restarted,
         Elector(server.url, ELECTION, ttl=600, metadata={"url": str(restarted.base_url)}).lead(),
+        app.router.lifespan_context(app),  # this comes last, so that the instance can't win the election
     ):
         assert await refusal(restarted) == "this instance is no longer the leader"
 
