@@ -4,6 +4,7 @@ import email
 import importlib
 import inspect
 import os
+import pkgutil
 import re
 import subprocess
 import sys
@@ -75,6 +76,13 @@ aioelect.stores.EtcdStore
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert done.stderr.endswith("install aioelect with the extra [etcd]\n"), done.stderr
+
+
+def test_every_module_can_be_imported_with_the_extras() -> None:
+    """`aioelect.stores.__all__` leaves out a store that can't be imported, so the tests of the exports don't notice."""
+    for module in pkgutil.walk_packages(aioelect.__path__, "aioelect."):
+        if not module.name.startswith(("aioelect.__main__", "aioelect._pyinstaller.")):
+            importlib.import_module(module.name)
 
 
 def test_package_runs_as_the_command_line() -> None:
