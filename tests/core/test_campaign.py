@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from aioelect import Elector, Partition, Partitions, StaleToken, Term, TermStarted
+from aioelect import Elector, Partition, Partitions, StaleToken, StoreRejected, Term, TermStarted
 from aioelect.stores.abc import Store
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.virtual import forever, is_held
