@@ -422,6 +422,15 @@ async def test_program_ends_if_the_supervisor_is_killed(term: Term) -> None:
     await eventually(lambda: not survivors(), PATIENCE)
 
 
+@pytest.mark.full
+async def test_program_ends_if_its_supervisor_is_killed_while_the_holder_is_frozen(shell: Shell) -> None:
+    holder = shell.aioelect("run", "--ttl=600", "job", "--", "sh", "-c", "echo $$ > pids; exec sleep 600")
+    (program,) = await eventually(pids, PATIENCE)
+    freeze(holder.process)
+    os.kill(int(status(program)[1]), signal.SIGKILL)
+    await eventually(lambda: not survivors(), PATIENCE)
+
+
 HOLDER = f"""
 import asyncio, os, signal, sys
 from aioelect import FencedLock
