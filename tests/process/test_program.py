@@ -44,6 +44,29 @@ while not (os.path.exists("done") and (code := pathlib.Path("done").read_text())
 os._exit(int(code))
 """,
 ]
+# A forked child closes the coroutines of its parent when it collects them, or when it exits.
+FORKING_HOLDER = """
+import asyncio, os, pathlib, sys
+from aioelect import FencedLock
+from aioelect.testing import MemoryStore
+
+async def main():
+    async with FencedLock(MemoryStore(), "job", ttl=600) as term:
+        running = asyncio.create_task(term.run_process(sys.argv[1:]))
+        await asyncio.sleep(0)
+        if os.fork() == 0:
+            try:
+                running.get_coro().close()
+            finally:
+                os._exit(0)
+        os.wait()
+        while not (running.done() or pathlib.Path("pids").read_text()):
+            await asyncio.sleep(0.01)
+        pathlib.Path("done").write_text("0")
+        await running
+
+asyncio.run(main())
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -234,6 +257,11 @@ async def test_program_is_killed_if_ctrl_c_interrupts_the_call(term: Term) -> No
     with pytest.raises(KeyboardInterrupt):
         call.throw(KeyboardInterrupt())
     await eventually(lambda: not survivors(), PATIENCE)
+
+
+async def test_forked_child_that_drops_the_call_leaves_the_program_running() -> None:
+    holder = spawn([sys.executable, "-c", FORKING_HOLDER, *SERVER])
+    assert await asyncio.to_thread(holder.wait, PATIENCE) == 0
 
 
 async def test_program_does_not_start_if_a_signal_interrupts_the_start_of_its_supervisor(

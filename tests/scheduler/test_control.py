@@ -299,3 +299,17 @@ async def test_forget_deletes_the_key_of_a_job_in_redis(server: Server, redis: R
         await eventually(lambda: server.call("KEYS", "*job:shop:fail*"), 30)
     await scheduler.forget("fail")
     assert not server.call("KEYS", "*job:shop:fail*")
+
+
+@from_midnight
+async def test_a_job_can_be_removed_while_it_waits_for_the_concurrency_limit() -> None:
+    shop = Shop()
+    scheduler = Scheduler(shop.store, "shop", concurrency=1)
+    scheduler.add(forever, 99)
+    scheduler.add(shop.work, 100)
+    async with scheduler.running():
+        await asyncio.sleep(110)
+        await scheduler.remove("work")
+        await scheduler.cancel("forever")
+        await asyncio.sleep(10)
+    assert not shop.runs

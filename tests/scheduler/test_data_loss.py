@@ -8,7 +8,7 @@ import pytest
 
 from aioelect import Scheduler
 from aioelect.testing import Faults
-from support.shop import FlushableStore, Shop, from_midnight
+from support.shop import FlushableStore, Shop, from_midnight, set_clock
 
 
 @asynccontextmanager
@@ -58,6 +58,35 @@ async def test_a_pause_is_restored_after_a_restart_from_an_older_snapshot(first:
         for _, network in instances:
             network.heal()
         await asyncio.sleep(40)
+        assert (await operator.status())["work"].paused
+
+
+@from_midnight
+async def test_a_pause_that_follows_the_loss_is_not_undone_by_an_older_copy() -> None:
+    shop = Shop(store=(store := FlushableStore()))
+    async with shop.instance(network := Faults(store)).running():
+        await asyncio.sleep(50)
+        go_back = store.snapshot()
+        await asyncio.sleep(200)
+        network.partition()
+        go_back()
+        await Scheduler(store, "shop").pause("work")
+        network.heal()
+        await asyncio.sleep(200)
+    assert shop.dues == [100, 200]
+
+
+@from_midnight
+async def test_a_command_is_not_undone_if_its_clock_is_behind_that_of_the_previous_one() -> None:
+    shop = Shop()
+    operator = Scheduler(shop.store, "shop")
+    async with shop.instance().running():
+        await asyncio.sleep(40)
+        await operator.request_run("work")
+        await asyncio.sleep(10)
+        set_clock(30)
+        await operator.pause("work")
+        await asyncio.sleep(100)
         assert (await operator.status())["work"].paused
 
 
