@@ -68,3 +68,17 @@ def split_internal(name: str) -> Internal | None:
     """Return the parts of the name of a partition's, job's or member's lock, or None for any other name."""
     found = _INTERNAL.fullmatch(name)
     return Internal._make(found.groups()) if found else None
+
+
+def describe_lock(name: str) -> str:
+    """Return a phrase for a lock in a message. For one of aioelect's own locks, it names what the user has created."""
+    match split_internal(name):
+        case Internal("job", scheduler, job):
+            return f"the lock of the job {job!r} in the scheduler {scheduler!r}"
+        case Internal("partition", partitions, number):
+            return f"the lock of partition {number} of {partitions!r}"
+        case Internal("member", group, _):
+            kind, _, owner = group.partition(":")
+            return f"this instance's place in the {kind} {owner!r}"
+        case _:
+            return repr(name)
