@@ -26,28 +26,13 @@ from aioelect.scheduler._registry import Jobs, check_collections, check_middlewa
 class Scheduler(JobControl, Service):
     """Runs jobs on a schedule. Each run is executed by one instance of your service.
 
-    Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998), so
-    the number of store requests per run doesn't depend on the number of instances. Each job has its own lock and its
-    own record in the store. Its runs overlap only if its lock is lost. Execution is at least once: a run is repeated
-    if it is interrupted by a crash, a lost lock or a shutdown. A run is repeated at most three times after crashes,
-    because the job itself may be causing them.
+    Jobs are distributed over the instances that define them by rendezvous hashing (Thaler and Ravishankar, 1998). Each
+    job has its own lock, so its runs overlap only if that lock is lost. Execution is at least once: a run is repeated
+    if it is interrupted by a crash, a lost lock or a shutdown. The guide "Scheduled jobs" covers the failure modes.
 
-    `list_jobs()`, `status()`, `history()`, `request_run()`, `pause()`, `resume()`, `cancel()` and `forget()` work from
-    any process, even one that doesn't define the jobs. They raise `StoreError` if the store doesn't respond or rejects
-    the request. After such an error, or after a cancellation, the change may still take effect. Durations are given in
-    seconds or as a timedelta.
-
-    If the store can't send notifications, as behind PgBouncer, an idle instance polls the records of its jobs, at about
-    four per second. A requested run or a `resume()` can then be late by two seconds, or by one second for every four
-    jobs if that is longer: 75 seconds with 300 jobs. A `cancel()`, or the attempt after a failed one, is late by at
-    most one ttl. Other scheduled runs and `pause()` are not affected. If such a store loses data, the runs of the last
-    polling cycle may be repeated. MySQL and SQLite poll all records with one query, and have no such delay.
-
-    If the store is so slow that starting a run takes 3 seconds, a warning is logged. A frozen Redis Cluster shard with
-    hundreds of jobs can delay the others for minutes.
-
-    If the store rejects the list of job names, as Kubernetes does above 256 KiB, the jobs still run, but `status()` and
-    `list_jobs()` omit them. `health().problems` gives the reason.
+    The methods that inspect and control jobs, such as `status()` and `pause()`, work from any process, even one that
+    doesn't define the jobs. They raise `StoreError` if the store fails. After such an error, or after a cancellation,
+    the change may still take effect. Durations are given in seconds or as a timedelta.
 
     Args:
         store: a URL, a Redis client, or a store that supports records.
@@ -55,9 +40,7 @@ class Scheduler(JobControl, Service):
         jobs: collections of jobs to include. You can also use `job()` and `add()` on the scheduler itself.
         state: any object, such as your connection pools. Jobs receive it as `run.state`.
         middleware: functions that take the `Run` and return a plain (not async) context manager. These are entered
-            around each attempt, in the attempt's own task or thread, with the first one outermost. An exception that
-            they raise or suppress counts as if the job had done so. For a plain function that returns a coroutine,
-            such as a lambda, they are entered twice: around the call, and around the coroutine.
+            around each attempt, with the first one outermost.
         concurrency: the maximum number of concurrent runs on this instance. Further runs wait for their turn.
         ttl: the approximate time within which the jobs of a crashed instance resume on other instances. It doesn't
             limit how long a run may take.
