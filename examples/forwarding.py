@@ -23,7 +23,7 @@ from contextlib import aclosing, asynccontextmanager
 import httpx
 import uvicorn
 from fastapi import FastAPI, HTTPException, Request, Response
-from redis.asyncio import BlockingConnectionPool, Redis
+from redis.asyncio import BlockingConnectionPool, Redis, RedisError
 
 from aioelect import Elector, StaleToken, StoreError, Term
 from aioelect.fencing import RedisGuard
@@ -108,6 +108,8 @@ def make_app(store_url: str, own_url: str) -> FastAPI:
             await guard.set(term, f"example:price:{article}", cents)
         except StaleToken:
             raise HTTPException(503, "this instance is no longer the leader") from None
+        except RedisError:
+            raise HTTPException(503, "Redis has not confirmed the write") from None
         return Response(f"stored by {own_url}\n")
 
     return app

@@ -144,3 +144,14 @@ async def test_election_without_a_leader_results_in_503(server: Server) -> None:
 async def test_outage_of_the_store_results_in_503() -> None:
     async with serving(make_app(f"redis://127.0.0.1:{free_port()}", "http://instance")) as follower:
         assert await refusal(follower) == "the leader is unknown"
+
+
+async def test_outage_of_the_store_results_in_503_on_the_leader_too(own_server: Server) -> None:
+    async def stores_a_price() -> bool:
+        return (await leader.put(TEA)).is_success
+
+    async with instance(own_server.url) as leader:
+        await eventually(stores_a_price, PATIENCE)
+        own_server.kill()
+        assert await refusal(leader) == "Redis has not confirmed the write"
+        await own_server.astart()
