@@ -26,6 +26,11 @@ INSERT INTO orders VALUES (7, 0), (8, 0);
 FOR_SLOW_MACHINES = "app.conf.worker_proc_alive_timeout = 60"
 
 
+def start_worker(shell: Shell, folder: Path, code: str) -> Command:
+    (folder / "tasks.py").write_text(code + FOR_SLOW_MACHINES)
+    return shell.python("-m", "celery", "-A", "tasks", "worker", "--concurrency=4", "--loglevel=info")
+
+
 @pytest.fixture
 def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Command:
     replacements = {
@@ -33,9 +38,8 @@ def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Comma
         "://localhost/app": postgres.removeprefix("postgresql"),
         "default_retry_delay=5": "default_retry_delay=0.1",
     }
-    (tmp_path / "tasks.py").write_text(read_block("blocking.md", "def pay(", replacements) + FOR_SLOW_MACHINES)
     execute(postgres, TABLES + fence_table_sql())
-    return shell.python("-m", "celery", "-A", "tasks", "worker", "--concurrency=4", "--loglevel=info")
+    return start_worker(shell, tmp_path, read_block("blocking.md", "def pay(", replacements))
 
 
 async def send(shell: Shell, code: str) -> None:
@@ -50,15 +54,26 @@ def printed_by_tasks(log: str) -> list[str]:
     return sorted(re.findall(r"WARNING/ForkPoolWorker-\d+\] (order .*)", log))
 
 
-async def test_worker_logs_what_the_guide_shows(worker: Command, shell: Shell) -> None:
+@pytest.mark.full
+async def test_first_tasks_wait_for_the_lock_and_log_what_the_guide_shows(
+    shell: Shell, server: Server, tmp_path: Path
+) -> None:
     (shown,) = read_outputs(GUIDES / "blocking.md", "celery -A tasks worker")
-    assert await shell.python("tasks.py").exited() == 0
+    url = {"redis://localhost": server.url}
+    decorated = read_block("blocking.md", "def ship(", {**url, "from tasks import app": ""})
+    worker = start_worker(shell, tmp_path, read_block("blocking.md", "def write_receipt(", url) + decorated)
+    async with FencedLock(server.url, "order:7", ttl=600):
+        assert await shell.python("tasks.py").exited() == 0
+        await send(shell, "ship.delay(7); ship.delay(8)")
+        await wait_for_log(worker, "succeeded", 1)
+        assert printed_by_tasks(worker.out) == ["order 8 is shipped"]
     await wait_for_log(worker, "succeeded", 3)
-    assert printed_by_tasks(worker.out) == printed_by_tasks(shown) != []
+    assert printed_by_tasks(worker.out) == [*printed_by_tasks(shown), "order 7 is shipped", "order 8 is shipped"]
+    assert (tmp_path / "receipt-7.txt").read_text() == "Paid\n"
 
 
 async def test_each_payment_of_a_burst_is_counted_once(
-    worker: Command, shell: Shell, server: Server, postgres: str, tmp_path: Path
+    worker: Command, shell: Shell, server: Server, postgres: str
 ) -> None:
     async with FencedLock(server.url, "order:7", ttl=600):
         await send(shell, "for number in [*range(8), 0]: pay.delay(7, number, 10)")  # one is delivered twice
@@ -68,9 +83,6 @@ async def test_each_payment_of_a_burst_is_counted_once(
 
     assert execute(postgres, "SELECT id FROM payments ORDER BY id") == [(number,) for number in range(8)]
     assert execute(postgres, "SELECT * FROM orders ORDER BY id") == [(7, 80), (8, 0)]
-    await send(shell, "write_receipt.delay(7)")
-    await wait_for_log(worker, "succeeded", 10)
-    assert (tmp_path / "receipt-7.txt").read_text() == "Paid: 80\n"
 
 
 async def test_rejected_payment_is_retried_more_than_three_times(worker: Command, shell: Shell, postgres: str) -> None:
