@@ -21,6 +21,7 @@ VARYING = {
     r"\d+\.\d+": r"\d+\.\d+",  # a duration
     r"\d{4,}": r"\d+",  # a token or a process ID
     "laptop": r"[\w.-]+",
+    r"\(\.\.\.\)": r"\(.+\)",  # an explanation that is too long for the page
 }
 
 
