@@ -67,6 +67,14 @@ async def main():
 
 asyncio.run(main())
 """
+# Runs a script. Once the file "resumed" exists, only CLOCK_BOOTTIME is an hour ahead, as after a suspend.
+WITH_SUSPEND = """
+import os, runpy, sys, time
+real = time.clock_gettime
+time.clock_gettime = lambda clock: real(clock) + 3600 * (clock == time.CLOCK_BOOTTIME and os.path.exists("resumed"))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -431,6 +439,20 @@ async def test_loss_is_raised_although_the_event_loop_has_not_noticed_it() -> No
     Path("done").write_text("0")
     with pytest.raises(LeaseLost):
         await running
+
+
+async def test_program_is_killed_as_soon_as_the_machine_resumes_after_the_deadline(
+    term: Term, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_with_suspend(argv: list[str], **options: Any) -> Popen[bytes]:
+        script = next(index for index, argument in enumerate(argv) if argument.endswith(".py"))
+        return Popen([*argv[:script], "-c", WITH_SUSPEND, *argv[script:]], **options)
+
+    monkeypatch.setattr("subprocess.Popen", start_with_suspend)
+    running = await start(term, SERVER)
+    Path("resumed").touch()
+    with pytest.raises(CalledProcessError, match="SIGKILL"):
+        await asyncio.wait_for(running, PATIENCE)
 
 
 @virtual_time
