@@ -30,6 +30,7 @@ CORE = (
     "process/",
     "metrics/test_terms.py",
     "faults/test_cancellation.py",
+    "fencing/test_silent_server.py no_longer_cancelled",
     "stores/test_contract.py [memory]",
     "stores/test_contract.py [redis]",
     "stores/postgres/test_advisory.py",

@@ -212,6 +212,19 @@ async def test_token_is_not_used_if_the_event_loop_was_blocked_past_the_deadline
     assert caught.value.reason == "late grant"
 
 
+@virtual_time
+async def test_grant_is_not_used_if_the_event_loop_was_blocked_past_its_deadline() -> None:
+    class Blocking(ScriptedStore):
+        async def acquire(self, claim: Claim, *, queue: bool, timeout: float) -> Granted | Held:
+            answer = await super().acquire(claim, queue=queue, timeout=timeout)
+            if self.requests["acquire"] == 1:
+                pause(8.5)
+            return answer
+
+    async with FencedLock(Blocking(), "a", ttl=10) as term:
+        assert term.is_valid
+
+
 # The optional parts of `Granted` and `Held`
 
 

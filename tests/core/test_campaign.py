@@ -214,3 +214,12 @@ async def test_unknown_rejection_is_retried_from_the_start() -> None:
     faults.fail_next(3, error=StoreRejected("a temporary limit", reason="unknown"))
     async with Elector(faults, "a").lead() as term:
         assert term.is_valid
+
+
+@virtual_time
+async def test_elector_that_starts_during_an_outage_is_live() -> None:
+    faults = Faults(MemoryStore())
+    faults.fail_next(1000)
+    async with Elector(faults, "a").running(forever) as elector:
+        await asyncio.sleep(30)
+        assert elector.health().live and not elector.is_leader
