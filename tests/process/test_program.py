@@ -505,3 +505,13 @@ def test_kill_9_ends_all_descendants(sign: str) -> None:
     with spawn([sys.executable, "-c", HOLDER, sign], stdin=PIPE) as holder:
         assert holder.wait(PATIENCE) == -signal.SIGKILL
         eventually_sync(lambda: not survivors(), PATIENCE)
+
+
+async def test_killed_supervisor_is_no_success_if_its_exit_code_is_lost() -> None:
+    handler = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # `Popen.wait()` then returns 0
+    try:
+        async with FencedLock(MemoryStore(), "job", ttl=600) as term:
+            with pytest.raises(CalledProcessError):
+                await term.run_process(["sh", "-c", "kill -KILL $PPID; sleep 600"])
+    finally:
+        signal.signal(signal.SIGCHLD, handler)
