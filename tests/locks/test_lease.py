@@ -10,7 +10,7 @@ from aioelect import ConfigurationError, Elector, FencedLock, Lease, LeaseLost, 
 from aioelect.testing import Faults, MemoryStore, virtual_time
 from support.processes import Child
 from support.servers import Server
-from support.virtual import ignore_cancellation, is_held, stopwatch
+from support.virtual import forever, ignore_cancellation, is_held, stopwatch
 
 WEEK = 7 * 86400
 
@@ -130,3 +130,15 @@ async def test_lease_whose_block_ignores_its_cancellation_can_be_acquired_after_
     term = await lease.try_acquire()
     await hanging
     assert term and await term.release()
+
+
+@virtual_time
+async def test_deadline_of_a_block_counts_from_the_request_although_the_reply_was_slow() -> None:
+    faults, elapsed = Faults(MemoryStore()), stopwatch()
+    faults.delay(0.5)
+    with pytest.raises(LeaseLost):
+        async with Lease(faults, "a", ttl=10):
+            try:
+                await forever()
+            finally:
+                assert elapsed() == 8

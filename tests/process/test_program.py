@@ -9,7 +9,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -67,11 +67,11 @@ async def main():
 
 asyncio.run(main())
 """
-# Runs a script. Once the file "resumed" exists, only CLOCK_BOOTTIME is an hour ahead, as after a suspend.
+# Runs a script. As after a suspend, only CLOCK_BOOTTIME is ahead: by a second for each byte of the file "suspended".
 WITH_SUSPEND = """
 import os, runpy, sys, time
 real = time.clock_gettime
-time.clock_gettime = lambda clock: real(clock) + 3600 * (clock == time.CLOCK_BOOTTIME and os.path.exists("resumed"))
+time.clock_gettime = lambda clock: real(clock) + (clock == time.CLOCK_BOOTTIME) * os.path.getsize("suspended")
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
@@ -441,16 +441,38 @@ async def test_loss_is_raised_although_the_event_loop_has_not_noticed_it() -> No
         await running
 
 
-async def test_program_is_killed_as_soon_as_the_machine_resumes_after_the_deadline(
-    term: Term, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def suspend_supervisor(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
+    """A function that sets for how many seconds in total the supervisor's machine has been suspended."""
+
     def start_with_suspend(argv: list[str], **options: Any) -> Popen[bytes]:
         script = next(index for index, argument in enumerate(argv) if argument.endswith(".py"))
         return Popen([*argv[:script], "-c", WITH_SUSPEND, *argv[script:]], **options)
 
     monkeypatch.setattr("subprocess.Popen", start_with_suspend)
+    Path("suspended").touch()
+    return partial(os.truncate, "suspended")
+
+
+async def test_deadline_also_limits_the_time_that_leftover_processes_get(
+    term: Term, suspend_supervisor: Callable[[int], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "aioelect")
+    script = "trap '' TERM; sleep 600 & echo $! > pids; until test -e done; do sleep 0.01; done"
+    running = await start(term, ["sh", "-c", script])
+    suspend_supervisor(450)
+    Path("done").touch()
+    await eventually(lambda: "has left running" in caplog.text, PATIENCE)  # they now get a third of the ttl of 600 s
+    suspend_supervisor(550)
+    await eventually(lambda: not survivors(), PATIENCE)
+    await running
+
+
+async def test_program_is_killed_as_soon_as_the_machine_resumes_after_the_deadline(
+    term: Term, suspend_supervisor: Callable[[int], None]
+) -> None:
     running = await start(term, SERVER)
-    Path("resumed").touch()
+    suspend_supervisor(3600)
     with pytest.raises(CalledProcessError, match="SIGKILL"):
         await asyncio.wait_for(running, PATIENCE)
 

@@ -64,13 +64,16 @@ async def test_a_pause_is_restored_after_a_restart_from_an_older_snapshot(first:
 @from_midnight
 async def test_a_pause_that_follows_the_loss_is_not_undone_by_an_older_copy() -> None:
     shop = Shop(store=(store := FlushableStore()))
+    operator = Scheduler(store, "shop")
     async with shop.instance(network := Faults(store)).running():
         await asyncio.sleep(50)
+        await operator.pause("work")
+        await operator.resume("work")
         go_back = store.snapshot()
         await asyncio.sleep(200)
         network.partition()
         go_back()
-        await Scheduler(store, "shop").pause("work")
+        await operator.pause("work")
         network.heal()
         await asyncio.sleep(200)
     assert shop.dues == [100, 200]
