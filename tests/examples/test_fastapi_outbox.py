@@ -70,8 +70,9 @@ class Service:
 
         async def has_sent() -> Command | None:
             found = await self._elector.leader()
+            identity = (found and found.identity) or ""
             for instance, count in before.items():
-                if found and found.identity.endswith(f":{instance.process.pid}") and len(sent_by(instance)) > count:
+                if identity.endswith(f":{instance.process.pid}") and len(sent_by(instance)) > count:
                     return instance
             return None
 
