@@ -14,6 +14,7 @@ from aioelect.testing import Faults, MemoryStore
 from examples.echo_server import serve
 from support.commands import PATIENCE, Shell
 from support.servers import free_port
+from support.virtual import forever
 from support.wait import eventually
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -86,3 +87,17 @@ async def test_second_instance_takes_over_the_port(shell: Shell) -> None:
     await second.says("listening")
     async with connected(port):
         pass
+
+
+async def test_server_is_closed_if_the_term_ends_before_the_yield(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def start_and_hang(server: asyncio.Server) -> None:
+        await start_serving(server)
+        servers.append(server)
+        await forever()
+
+    servers, start_serving = list[asyncio.Server](), asyncio.Server.start_serving
+    monkeypatch.setattr(asyncio.Server, "start_serving", start_and_hang)
+    async with Elector(MemoryStore(), "server", shutdown_timeout=0).running(partial(serve, 0)):
+        (server,) = await eventually(lambda: servers, PATIENCE)
+        assert server.is_serving()
+    assert not server.is_serving()
