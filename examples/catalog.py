@@ -2,7 +2,7 @@
 
     pip install fastapi uvicorn
     python examples/catalog.py 100  # imports the catalogue, with a price of 100 for every article
-    uvicorn --app-dir examples catalog:app --workers 3
+    uvicorn --app-dir examples catalog:app --workers 3 --timeout-graceful-shutdown 5
 
     curl localhost:8000/prices
     python examples/catalog.py 120
@@ -23,7 +23,7 @@ from typing import Annotated
 from fastapi import FastAPI, HTTPException
 from redis.asyncio import BlockingConnectionPool, Redis
 
-from aioelect import ReadWriteLock, Term
+from aioelect import ReadWriteLock, Term, aclose
 from aioelect.fastapi import locked
 from aioelect.fencing import RedisGuard
 
@@ -38,9 +38,10 @@ redis = Redis.from_pool(BlockingConnectionPool.from_url(REDIS_URL, decode_respon
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    """Close the client when the worker stops."""
+    """Release the locks and close the client when the worker stops."""
     async with redis:
         yield
+        await aclose(redis)  # waits for the requests that a shutdown has cancelled
 
 
 app = FastAPI(lifespan=lifespan)
