@@ -1,4 +1,4 @@
-"""What pyproject.toml and conftest.py do about a test that hangs."""
+"""What pyproject.toml and conftest.py do about a test that hangs, or whose event loop reports an error."""
 
 import sys
 from pathlib import Path
@@ -66,3 +66,16 @@ async def test_hung_test_leaves_no_process_behind(shell: Shell, tmp_path: Path) 
     command = await run_pytest(shell, tmp_path, SPINS)
     assert "+ Timeout +" in command.out
     await eventually(lambda: not command.family(), timeout=30)
+
+
+async def test_error_in_a_callback_fails_a_test_in_virtual_time(shell: Shell, tmp_path: Path) -> None:
+    tests = """
+import asyncio
+from aioelect.testing import virtual_time
+
+@virtual_time
+async def test_it():
+    asyncio.get_running_loop().call_soon(lambda: 1 / 0)
+"""
+    command = await run_pytest(shell, tmp_path, tests)
+    assert "errors reached the event loop" in command.out
