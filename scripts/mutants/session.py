@@ -21,10 +21,9 @@ import pytest
 _PYTEST = "--tb=line --assert=plain --timeout=0 -p asyncio -p timeout -p no:cacheprovider -p no:faulthandler"
 # The fixtures of this test stay alive in the session, so that not every run has to start its own servers.
 _WARM_UP = "async def test_warm_up({}):\n    import anyio\n    await anyio.sleep(0)\n"
-# Each session is forked from a process that has imported these. aioelect reads its scripts on import, so it is missing.
-_PRELOADED = (
-    "pytest_asyncio hypothesis redis.asyncio prometheus_client asyncpg psycopg httpx kazoo.client lightkube trustme"
-)
+# Each session is forked from a process that has imported these. aioelect is missing because it reads its scripts on
+# import, and prometheus_client because it reads a variable that the tests have yet to clear.
+_PRELOADED = "pytest_asyncio hypothesis redis.asyncio asyncpg psycopg httpx kazoo.client lightkube trustme"
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(_PRELOADED.split())
 _starting = threading.Lock()  # multiprocessing loses an exit status if two threads read it at once
