@@ -18,6 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TypeVar
 
+from scripts.mutants.isolation import OPT_OUT, run_isolated
 from scripts.mutants.judge import Judge, Verdict
 from scripts.mutants.mutant import Mutant
 from scripts.mutants.workspace import Workspace
@@ -86,11 +87,14 @@ def report(workspace: Workspace, verdicts: dict[Mutant, Verdict], harmless: Sequ
 
 def main() -> None:
     """Test the mutants that the command line selects."""
-    parser = argparse.ArgumentParser(prog="make mutants", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make mutants", description=__doc__, allow_abbrev=False)
     parser.add_argument("words", nargs="*", help="test only the mutants whose file:line: name contains one of these")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="mutants at once (default: %(default)s)")
     parser.add_argument("--budget", type=float, default=math.inf, help="seconds of tests per mutant (default: all)")
+    parser.add_argument(OPT_OUT, action="store_true", help="create no PID namespace; a mutant may kill any process")
     options = parser.parse_args()
+    if not options.in_disposable_container:
+        sys.exit(run_isolated([sys.executable, "-u", "-m", __package__, OPT_OUT, *sys.argv[1:]]))
     groups = tomllib.loads(HARMLESS.read_text())["harmless"]
     harmless = [entry for group in groups for entry in group["mutants"]]
 

@@ -20,6 +20,7 @@ class WrongClock:
         library = find_program("libfaketime.so.1")
         self._folder = Path(tempfile.mkdtemp(prefix="aioelect-clock-"))
         self._file = self._folder / "time"
+        self._earlier_files = _shared_memory_files()  # in a PID namespace, their processes would seem to have ended
         self.ahead = 0.0
         self.step(0.0)
         self.environment = {
@@ -59,7 +60,11 @@ class WrongClock:
     def close(self) -> None:
         """Remove the temporary files."""
         shutil.rmtree(self._folder, ignore_errors=True)
-        for left in Path("/dev/shm").glob("*faketime_*"):  # noqa: S108 - nothing is created here
+        for left in _shared_memory_files() - self._earlier_files:
             # A server that was killed leaves its shared memory files behind.
             if not Path("/proc", left.name.rpartition("_")[2]).exists():
                 left.unlink(missing_ok=True)
+
+
+def _shared_memory_files() -> set[Path]:
+    return set(Path("/dev/shm").glob("*faketime_*"))  # noqa: S108 - nothing is created here
