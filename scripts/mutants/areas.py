@@ -1,4 +1,4 @@
-"""The files on which safety rests, and the tests that should notice a change to them."""
+"""The main classes and the files on which safety rests, with the tests that should notice a change to them."""
 
 import re
 from typing import NamedTuple
@@ -9,7 +9,7 @@ class Area(NamedTuple):
 
     Attributes:
         name: the heading under which the results are counted.
-        files: patterns of files in aioelect/. Words after a Python file select some of its functions.
+        files: patterns of files in aioelect/.
         tests: files or folders in tests/. Words after one select the tests whose names contain all of them.
     """
 
@@ -41,6 +41,7 @@ CORE = (
     "test_health.py",
     "test_fastapi.py",
 )
+CLASSES = (*CORE, "test_docstrings.py", "test_enum_names.py", "metrics/test_names.py")
 GUARDS = ("fencing/", "guides/test_transactions.py")
 
 # A mutant of Lua or SQL gets all the tests of its area. The first one checks the syntax.
@@ -69,6 +70,15 @@ READERS = (
     "stores/redis/test_queue.py reader",
     "stores/test_formats.py test_redis",
 )
+REDIS = (
+    *DATA_LOSS,
+    *PERMITS,
+    *READERS,
+    "stores/redis/test_diagnosis.py",
+    "stores/redis/test_errors.py",
+    "stores/redis/client/test_connections.py",
+    "redispy/",
+)
 QUORUM = ("stores/redis/quorum/test_quorum.py", "stores/test_contract.py [quorum]", "stores/test_formats.py quorum")
 POSTGRES_READERS = (
     "stores/test_contract.py reader [postgres]",
@@ -89,11 +99,16 @@ POSTGRES_LOCKS = (
 
 AREAS = (
     Area("core", ("_core/*.py", "_term.py", "_util/cancel.py"), CORE),
+    Area("locks", ("_locks/*.py",), CLASSES),
+    Area("election", ("_election/*.py", "_services/service.py"), CLASSES),
+    Area("FastAPI", ("fastapi.py",), ("test_fastapi.py", "guides/test_streaming.py")),
+    Area("redis-py", ("redispy/*.py",), ("redispy/", "blocking/test_redispy.py")),
     Area("programs", ("_process/*.py",), ("process/", "cli/test_run.py")),
     Area("guards", ("fencing/*.py", "fencing/_drivers/*.py", "blocking/_guard.py"), GUARDS),
     Area("campaign", ("_services/campaign.py", "_services/failures.py"), CORE),
     Area("quorum", ("stores/_redis/quorum/*.py",), QUORUM),
-    Area("data loss", ("stores/_redis/data_loss.py", "stores/_redis/requests.py acquire _note_token"), DATA_LOSS),
+    Area("data loss", ("stores/_redis/data_loss.py",), DATA_LOSS),
+    Area("Redis", ("stores/_redis/script_registry.py", "stores/_redis/store.py", "stores/_redis/requests.py"), REDIS),
     Area("scheduler", ("scheduler/_rules.py", "scheduler/_runner.py", "scheduler/_call.py"), CORE),
     Area("partitions", ("_group/consumers.py", "_group/assignment.py"), CORE),
     Area("Lua", ("stores/_redis/lua/common/*.lua",), LUA + LOCKS + READERS + PERMITS),
@@ -109,7 +124,8 @@ AREAS = (
 )
 
 # The supervisor kills the processes that these functions return. A mutant that returns too many would kill every
-# process of the user who runs the tests, so add any other function that chooses processes or files to destroy.
+# process that it can see. The PID namespace hides only processes, so add any other function that chooses processes or
+# files to destroy.
 TOO_DANGEROUS = {"_descendants_outside"}
 
 # Other versions and other seeds only cost time. A test that plants a bug depends on the exact text of the source, and

@@ -2,7 +2,8 @@
 
 The tests then have to be imported only once, and the switches show which tests reach which mutant. A mutant forces a
 condition or one of its operands, moves the boundary of a comparison, exchanges an operator, flips a Boolean argument or
-result, or removes a statement. Messages, logging and code outside of functions are left alone.
+result, keeps only one operand of `min()` or `max()`, catches `Exception` instead of `BaseException`, or removes a
+statement. Messages, logging and code outside of functions are left alone.
 """
 
 import ast
@@ -34,9 +35,9 @@ _OPERATORS = {
 _EXTREMES = {"min": "max", "max": "min"}
 
 
-def instrument(file: str, source: str, functions: Collection[str], numbers: Iterator[int]) -> tuple[str, list[Mutant]]:
-    """Return the rewritten source and its mutants. If `functions` is not empty, only those functions are mutated."""
-    rewriter = _Rewriter(file, functions, numbers)
+def instrument(file: str, source: str, numbers: Iterator[int]) -> tuple[str, list[Mutant]]:
+    """Return the rewritten source and its mutants."""
+    rewriter = _Rewriter(file, numbers)
     tree = ast.parse(source)
     rewriter.visit(tree)
     tree.body[1:1] = ast.parse(_HEADER).body  # after the docstring
@@ -44,10 +45,9 @@ def instrument(file: str, source: str, functions: Collection[str], numbers: Iter
 
 
 class _Rewriter(ast.NodeTransformer):
-    def __init__(self, file: str, functions: Collection[str], numbers: Iterator[int]) -> None:
+    def __init__(self, file: str, numbers: Iterator[int]) -> None:
         self.mutants: list[Mutant] = []
         self._file = file
-        self._functions = functions
         self._numbers = numbers
         self._function = ""  # the outermost function that is being visited
 
@@ -67,8 +67,7 @@ class _Rewriter(ast.NodeTransformer):
 
     def _function_definition(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> ast.AST:
         outer = self._function
-        is_selected = outer or not self._functions or node.name in self._functions
-        if is_selected and not _REPORTING_FUNCTION.match(node.name):
+        if not _REPORTING_FUNCTION.match(node.name):
             self._function = outer or node.name
             node.body = list(map(self._rewrite, node.body))
             self._function = outer
@@ -124,11 +123,22 @@ class _Rewriter(ast.NodeTransformer):
                 function = _call("pick", number, _operator(original), _operator(changed))
                 return ast.Call(function, [self._rewrite(node.left), self._rewrite(node.right)], [])
             case ast.Call(func=ast.Name(id=name)) if name in _EXTREMES:
-                number = self._add(node, f"{_EXTREMES[name]} in {_quote(node)}")
-                self._children(node)
-                node.func = _call("pick", number, node.func, ast.Name(_EXTREMES[name]))
-                return node
+                return self._extreme(node, name)
+            case ast.Name(id="BaseException"):
+                return _call("pick", self._add(node, "Exception for BaseException"), node, ast.Name("Exception"))
         return self._children(node)
+
+    def _extreme(self, node: ast.Call, name: str) -> ast.expr:
+        """Add the mutants of a call of `min()` or `max()`."""
+        number = self._add(node, f"{_EXTREMES[name]} in {_quote(node)}")
+        function = _call("pick", number, node.func, ast.Name(_EXTREMES[name]))
+        for index, operand in enumerate(node.args):
+            kept = _quote(operand) if len(node.args) > 1 else "the first"
+            number = self._add(node, f"only {kept} of {_quote(node)}")
+            function = _call("keep_operand", number, function, ast.Constant(index))
+        self._children(node)
+        node.func = function
+        return node
 
     def _condition(
         self, node: ast.expr, truths: Collection[bool] = (True, False), *, is_value: bool = False

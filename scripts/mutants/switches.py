@@ -7,7 +7,7 @@ bytes: whether its mutant is on, and whether that mutant would have made a diffe
 import mmap
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -34,3 +34,14 @@ def force(number: int, value: object, truth: bool) -> object:
 def compare(number: int, comparison: Callable[[T, T], bool], left: T, right: T) -> bool:
     """Compare two values. If the mutant is on, `<` and `<=` are exchanged, and so are `>` and `>=`."""
     return comparison(left, right) != (left == right and is_on(number))
+
+
+def keep_operand(number: int, extreme: Callable[..., object], index: int) -> Callable[..., object]:
+    """Wrap `min` or `max`. If the mutant is on, the result is the operand with this index."""
+
+    def wrapper(*args: Any, **options: object) -> object:
+        operands = args if len(args) > 1 else tuple(args[0])
+        result = extreme(operands, **options)
+        return operands[index] if operands and operands[index] != result and is_on(number) else result
+
+    return wrapper

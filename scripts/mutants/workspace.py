@@ -85,8 +85,9 @@ class Workspace:
         package = self._snapshot / "aioelect"
         numbers = itertools.count()
         unlisted = set(package.rglob("*.lua"))
+        stale = set(TOO_DANGEROUS)
         for area in AREAS:
-            for pattern, *functions in map(str.split, area.files):
+            for pattern in area.files:
                 paths = sorted(package.glob(pattern))
                 if not paths:
                     raise SystemExit(f"no file matches {pattern}: update areas.py")
@@ -94,12 +95,15 @@ class Workspace:
                 for path in paths:
                     file = path.relative_to(package).as_posix()
                     if path.suffix == ".py":
-                        source, mutants = python.instrument(file, path.read_text(), functions, numbers)
+                        source, mutants = python.instrument(file, path.read_text(), numbers)
                         path.write_text(source)
                     else:
                         mutants = lua_and_sql.mutants_of(file, path.read_text())
                     self.mutants |= {mutant: area for mutant in mutants if mutant.function not in TOO_DANGEROUS}
+                    stale -= {mutant.function for mutant in mutants}
         self._switch_count = next(numbers)
+        if stale:
+            raise SystemExit(f"there is no function {stale.pop()} to mutate: update TOO_DANGEROUS in areas.py")
         if unlisted:
             raise SystemExit(f"add {unlisted.pop().relative_to(package)} to areas.py")
 
