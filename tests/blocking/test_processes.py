@@ -417,6 +417,25 @@ async def test_forked_child_that_exits_a_redis_py_block_leaves_the_lock_to_its_p
     await run(server, script)
 
 
+@pytest.mark.full
+async def test_forked_child_that_exits_an_async_redis_py_block_leaves_the_lock_to_its_parent(server: Server) -> None:
+    script = """
+        import asyncio, logging, redis.asyncio
+        from aioelect.redispy import Lock
+        logging.disable()
+
+        async def main():
+            async with redis.asyncio.from_url(url) as client, Lock(client, "stock") as lock:
+                if (child := os.fork()) == 0:
+                    asyncio.run(lock.__aexit__(None, None, None))
+                    os._exit(7)
+                assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7 and await lock.owned()
+
+        asyncio.run(main())
+    """
+    await run(server, script)
+
+
 async def test_child_that_is_forked_inside_a_block_waits_for_its_own_release(server: Server) -> None:
     script = """
         from aioelect.testing import Faults

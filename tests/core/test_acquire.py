@@ -92,14 +92,15 @@ async def test_waiter_acquires_a_released_lock_at_once_without_polling(kind: typ
     assert store.requests["acquire"] < 10
 
 
+@locks_and_semaphores
 @virtual_time
-async def test_waiter_that_misses_the_notification_tries_again_after_its_own_ttl() -> None:
+async def test_waiter_that_misses_the_notification_tries_again_after_its_own_ttl(kind: type[FencedLock]) -> None:
     class NoNotifications(MemoryStore):
         def watch(self, name: str, hint: Hint, *, waiter: str | None = None) -> AbstractContextManager[None]:
             return nullcontext()
 
     store, elapsed = NoNotifications(), stopwatch()
-    await asyncio.gather(hold(FencedLock(Faults(store), "a", ttl=600), 1), hold(FencedLock(Faults(store), "a"), 0))
+    await asyncio.gather(hold(kind(Faults(store), "a", ttl=600), 1), hold(kind(Faults(store), "a"), 0))
     assert elapsed() == 15
 
 
@@ -140,10 +141,10 @@ async def test_backoff_does_not_extend_the_wait() -> None:
 @virtual_time
 async def test_waiter_notices_the_end_of_a_long_outage_within_five_seconds() -> None:
     faults, elapsed = Faults(MemoryStore()), stopwatch()
-    faults.fail_next(1000)
-    asyncio.get_running_loop().call_later(100, faults.heal)
+    faults.fail_next(10_000)
+    asyncio.get_running_loop().call_later(6000, faults.heal)  # so many doublings of a delay would overflow
     await FencedLock(faults, "a", ttl=600).acquire()
-    assert elapsed() <= 105
+    assert elapsed() <= 6005
 
 
 # Semaphores
@@ -154,6 +155,16 @@ async def test_try_acquire_finds_the_last_free_permit() -> None:
     store = MemoryStore()
     terms = [await Semaphore(Faults(store), "a", permits=8).try_acquire() for _ in range(8)]
     assert {term.permit for term in terms if term} == set(range(8))
+
+
+@pytest.mark.parametrize("ttls", [(5000, 9000), (9000, 5000)])
+@virtual_time
+async def test_waiter_sleeps_until_the_first_permit_expires(ttls: tuple[int, int]) -> None:
+    crashed, elapsed = Faults(store := MemoryStore()), stopwatch()
+    terms = [await Semaphore(crashed, "a", permits=count, ttl=ttl).acquire() for count, ttl in enumerate(ttls, 1)]
+    crashed.partition()
+    async with Semaphore(Faults(store), "a", permits=2, ttl=9000):
+        assert elapsed() == 5000 and sum(term.is_valid for term in terms) == 1
 
 
 @virtual_time
@@ -264,6 +275,21 @@ async def test_try_acquire_waits_once_for_a_lock_that_appears_abandoned(kind: ty
     elapsed = stopwatch()
     assert await kind(ScriptedStore(Held(2, abandoned=True)), "a").try_acquire() is None
     assert elapsed() == 2
+
+
+@virtual_time
+async def test_lock_that_appears_abandoned_does_not_shorten_the_wait() -> None:
+    elapsed = stopwatch()
+    with pytest.raises(NotAcquired):
+        await FencedLock(ScriptedStore(Held(2, abandoned=True)), "a", wait=9).acquire()
+    assert elapsed() == 9
+
+
+@virtual_time
+async def test_store_may_allow_only_one_request_at_a_time() -> None:
+    faults = Faults(MemoryStore())
+    faults.max_in_flight = 1
+    await asyncio.gather(*(hold(FencedLock(faults, name), 1) for name in "ab"))
 
 
 @virtual_time

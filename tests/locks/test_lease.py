@@ -142,3 +142,14 @@ async def test_deadline_of_a_block_counts_from_the_request_although_the_reply_wa
                 await forever()
             finally:
                 assert elapsed() == 8
+
+
+@virtual_time
+async def test_late_reply_to_an_earlier_renewal_does_not_shorten_the_term() -> None:
+    async with Lease(faults := Faults(MemoryStore()), "a", ttl=100) as term:
+        faults.delay(0, 4)
+        earlier = asyncio.create_task(term.renew())
+        await asyncio.sleep(3)
+        faults.heal()
+        await asyncio.gather(term.renew(), earlier)
+        assert round(term.remaining()) == 79
