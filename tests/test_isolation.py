@@ -50,12 +50,13 @@ async def test_isolated_command_leaves_the_process_group_of_its_caller(shell: Sh
     assert [pid for pid in run.family() if os.getpgid(pid) == run.process.pid] == [run.process.pid]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-async def test_isolated_processes_end_with_their_caller(shell: Shell, number: int) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
+async def test_isolated_processes_end_with_their_caller(shell: Shell, tmp_path: Path, number: int) -> None:
     run = isolated(shell, "setsid sleep 600 & echo started; wait")
     await run.says("started")
     run.process.send_signal(number)
     await eventually(lambda: not run.family(), PATIENCE)
+    assert any(tmp_path.glob("tmp*")) is (number == signal.SIGKILL)
 
 
 async def test_mutants_are_refused_without_a_namespace(shell: Shell, tmp_path: Path) -> None:

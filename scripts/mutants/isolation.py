@@ -37,6 +37,9 @@ def run_isolated(command: Sequence[str]) -> int:
             "Without one, a mutant could kill any of your processes. Use a Linux that allows namespaces, or, if you "
             f"are already in a disposable container or virtual machine, pass ARGS={OPT_OUT}."
         )
+    for number in signal.SIGHUP, signal.SIGTERM:
+        if signal.getsignal(number) is signal.SIG_DFL:  # under nohup, the run continues
+            signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         try:
             return subprocess.call(

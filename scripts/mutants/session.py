@@ -104,6 +104,8 @@ class _Plugin:
         warm_up, *items = session.items
         by_name = {item.nodeid: item for item in items}
         warm_up.ihook.pytest_runtest_protocol(item=warm_up, nextitem=items[0])
+        if self._failure:  # every test would inherit it, so all mutants would survive
+            raise session.Interrupted("the shared servers could not start")
         self._connection.send(list(by_name))
         with suppress(EOFError, ConnectionError):
             while True:
