@@ -43,7 +43,7 @@ async def run_pytest(shell: Shell, folder: Path, tests: str, *options: str) -> C
     (folder / "test_it.py").write_text(tests)
     settings = Path(__file__).parents[1] / "pyproject.toml"
     command = shell.start(
-        sys.executable, "-m", "pytest", "-c", settings, "-p", "conftest", "--rootdir=.", *options, "."
+        sys.executable, "-m", "pytest", "-c", settings, "-paioelect", "-pconftest", "--rootdir=.", *options, "."
     )
     await eventually(lambda: command.process.poll() is not None, timeout=120)
     assert command.process.returncode == pytest.ExitCode.TESTS_FAILED, command.out + command.err
