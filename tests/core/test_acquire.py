@@ -18,7 +18,7 @@ from aioelect import (
     StoreUnavailable,
     UsageError,
 )
-from aioelect.stores.abc import Claim, Granted, Held, Hint
+from aioelect.stores.abc import Claim, Granted, Held, Hint, Shard
 from aioelect.testing import Faults, MemoryStore, pause, virtual_time
 from support.virtual import forever, ignore_cancellation, is_held, stopwatch
 
@@ -290,6 +290,18 @@ async def test_store_may_allow_only_one_request_at_a_time() -> None:
     faults = Faults(MemoryStore())
     faults.max_in_flight = 1
     await asyncio.gather(*(hold(FencedLock(faults, name), 1) for name in "ab"))
+
+
+@virtual_time
+async def test_store_may_have_more_shards_than_requests_in_flight() -> None:
+    class Sharded(MemoryStore):
+        is_sharded = True
+
+        def shard_of(self, name: str) -> Shard:
+            return Shard(name, 1000)
+
+    await hold(FencedLock(store := Sharded(), "a"), 1)
+    assert not await is_held(store)
 
 
 @virtual_time
