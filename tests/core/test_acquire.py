@@ -298,7 +298,7 @@ async def test_store_may_have_more_shards_than_requests_in_flight() -> None:
         is_sharded = True
 
         def shard_of(self, name: str) -> Shard:
-            return Shard(name, 1000)
+            return Shard(0, 1000)
 
     await hold(FencedLock(store := Sharded(), "a"), 1)
     assert not await is_held(store)
