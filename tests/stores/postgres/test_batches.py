@@ -96,6 +96,8 @@ async def test_confirmed_write_survives_a_crash_whatever_is_in_its_batch(
     store = PostgresStore(server.url)
     claims = {name: new_claim(name) for name in "abrxyz"}
     assert await granted(*(acquire(store, claim) for claim in claims.values()))
+    # The connection for renewals opens in the background, and flushes the log. That must not follow the release of "x".
+    assert await store.renew(claims["r"], timeout=TIMEOUT)
     # Without this process, the log reaches the disk only if a commit waits for it.
     [(writer,)] = execute(server.url, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
     with hanging(writer):
