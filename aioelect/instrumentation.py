@@ -1,7 +1,7 @@
 """The events that locks, electors and schedulers pass to their `listeners`.
 
 A listener is a function that takes one event. It runs in the event loop, so it must not block. If it raises an
-exception, the exception is logged, and the lock is not affected.
+exception or returns a coroutine, the error is logged, and the lock is not affected.
 
 These events are provisional: they may change in any minor version.
 
