@@ -14,8 +14,10 @@ _WINDOW = 60.0
 _windows: WeakKeyDictionary[object, dict[object, tuple[float, int]]] = WeakKeyDictionary()
 
 
-def log_throttled(source: object, topic: object, level: int, message: str, *args: object) -> None:
-    """Log the first few messages per minute at `level`, and any further messages at DEBUG.
+def log_throttled(
+    source: object, topic: object, level: int, message: str, *args: object, exc_info: BaseException | None = None
+) -> None:
+    """Log the first few messages per minute at `level`, and any further messages at DEBUG, without `exc_info`.
 
     Messages are counted separately for each combination of `source`, such as a store, and `topic`.
     """
@@ -28,4 +30,7 @@ def log_throttled(source: object, topic: object, level: int, message: str, *args
     windows[topic] = began, count + 1
     if count == _BURST - 1:
         message += " (similar messages are logged at DEBUG level for up to a minute)"
-    logger.log(level if count < _BURST else logging.DEBUG, message, *args)
+    if count < _BURST:
+        logger.log(level, message, *args, exc_info=exc_info)
+    else:
+        logger.debug(message, *args)

@@ -23,7 +23,7 @@ class Disk:
     def __init__(self) -> None:
         self.is_busy = False
         self.responds = threading.Event()
-        self.error = OSError("the disk is full")
+        self.error: Exception = OSError("the disk is full")
 
     def read(self) -> None:
         self.is_busy = True
@@ -141,6 +141,26 @@ async def test_exception_after_the_end_of_a_job_is_logged_and_leaves_its_outcome
 
 
 @virtual_time
+async def test_tracebacks_are_limited_for_each_store_and_type_of_exception(
+    lock: FencedLock, disk: Disk, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "aioelect")
+    common, rare = OSError("no response"), ValueError("invalid row")
+    for error in [common] * 10 + [rare]:
+        disk.error = error
+        disk.responds.clear()
+        async with lock as term:
+            call = asyncio.create_task(term.to_thread(disk.write))
+            await asyncio.sleep(0)
+            call.cancel()
+            disk.responds.set()
+            await asyncio.wait([call])
+    assert levels_of(common, caplog) == [logging.WARNING] * 3
+    assert levels_of(rare, caplog) == [logging.WARNING]
+    assert caplog.text.count("raised OSError: no response") == 10
+
+
+@virtual_time
 async def test_exception_that_reaches_the_caller_is_not_logged(
     lock: FencedLock, disk: Disk, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -165,7 +185,7 @@ async def test_failed_check_of_the_term_is_not_logged(disk: Disk, caplog: pytest
     await advance(1)
     disk.responds.set()
     assert not await term.release()
-    assert "raised an exception" not in caplog.text
+    assert "cancelled call" not in caplog.text
 
 
 # Hangs
