@@ -1,11 +1,43 @@
 """The library's logger, and the throttling of repeated messages."""
 
 import logging
+import sys
+import traceback
+from contextlib import suppress
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from aioelect._util import clock
 
-logger = logging.getLogger("aioelect")
+
+class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger that doesn't raise if the application's filter or handler does, or an argument's `__str__`.
+
+    We log in the middle of recoveries, where an exception could leave a lock renewed for work that has ended.
+    """
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Log a message. If that fails, print it to stderr."""
+        if not self.logger.isEnabledFor(level):
+            return
+        text = str(msg)
+        try:
+            text %= args  # if this failed in a handler, that would print the arguments' reprs, which may hold secrets
+            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
+        except Exception as failure:  # noqa: BLE001 - printed
+            _print_unlogged(text, kwargs.get("exc_info"), failure)
+
+
+def _print_unlogged(text: str, exc_info: object, failure: Exception) -> None:
+    with suppress(Exception):  # stderr may be closed
+        sys.stderr.write(f"aioelect could not log this message: {text}\n")
+        if isinstance(exc_info, BaseException):  # if it is True, the exception is printed as the failure's context
+            traceback.print_exception(exc_info)
+        sys.stderr.write("Logging it raised this exception:\n")
+        traceback.print_exception(failure)
+
+
+logger = _SafeLogger(logging.getLogger("aioelect"))
 
 _BURST = 3
 _WINDOW = 60.0
