@@ -6,11 +6,10 @@ from aioelect._util.log import log_throttled
 
 
 def warn_of_failed_thread(source: object, name: str, error: BaseException) -> None:
-    """Report the thread's exception. `source` identifies the store, for throttling."""
-    # In an outage, many threads fail at once. Rendering every traceback could block the loop until locks expire.
+    """Report the thread's exception. Many threads can fail at once, so this is throttled for the store `source`."""
     kind = type(error).__name__
     message = "%s: the thread of a cancelled call raised %s: %s"
-    log_throttled(source, ("failed thread", kind), logging.WARNING, message, name, kind, error, exc_info=error)
+    log_throttled(source, ("failed thread", kind), logging.WARNING, message, name, kind, error, traceback_of=error)
 
 
 def warn_of_hung_thread(source: object, name: str) -> None:

@@ -47,11 +47,14 @@ _windows: WeakKeyDictionary[object, dict[object, tuple[float, int]]] = WeakKeyDi
 
 
 def log_throttled(
-    source: object, topic: object, level: int, message: str, *args: object, exc_info: BaseException | None = None
+    source: object, topic: object, level: int, message: str, *args: object, traceback_of: BaseException | None = None
 ) -> None:
-    """Log the first few messages per minute at `level`, and any further messages at DEBUG, without `exc_info`.
+    """Log the first few messages per minute at `level`, and any further messages at DEBUG, without a traceback.
 
     Messages are counted separately for each combination of `source`, such as a store, and `topic`.
+
+    The traceback becomes part of the message. If it were passed as `exc_info`, a renderer such as rich could block the
+    event loop for seconds with each one, until the locks expire.
     """
     windows = _windows.setdefault(source, {})
     now = clock.now()
@@ -62,7 +65,11 @@ def log_throttled(
     windows[topic] = began, count + 1
     if count == _BURST - 1:
         message += " (similar messages are logged at DEBUG level for up to a minute)"
-    if count < _BURST:
-        logger.log(level, message, *args, exc_info=exc_info)
-    else:
+    if count >= _BURST:
         logger.debug(message, *args)
+        return
+    if traceback_of is not None:
+        with suppress(Exception):  # the exception's own `__getattr__` may raise
+            args = *args, "".join(traceback.format_exception(traceback_of)).rstrip()
+            message += "\n%s"
+    logger.log(level, message, *args)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Iterator
+from itertools import cycle
 
 import pytest
 
@@ -61,7 +62,9 @@ async def read_with_timeout(term: Term, disk: Disk) -> None:
 
 
 def levels_of(error: Exception, caplog: pytest.LogCaptureFixture) -> list[int]:
-    return [record.levelno for record in caplog.records if record.exc_info and record.exc_info[1] is error]
+    """Return the levels of the messages that end with a traceback of the error."""
+    ending = f"raise self.error\n{type(error).__name__}: {error}"
+    return [record.levelno for record in caplog.records if record.getMessage().endswith(ending)]
 
 
 # Exceptions
@@ -158,6 +161,53 @@ async def test_tracebacks_are_limited_for_each_store_and_type_of_exception(
     assert levels_of(common, caplog) == [logging.WARNING] * 3
     assert levels_of(rare, caplog) == [logging.WARNING]
     assert caplog.text.count("raised OSError: no response") == 10
+
+
+@virtual_time
+async def test_many_failed_threads_lose_no_lock_although_tracebacks_are_slow_to_render(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def render_slowly(record: logging.LogRecord) -> bool:
+        if record.exc_info:
+            pause(TTL / 5)  # rich takes up to 3 s, which is a fifth of the default ttl
+        return True
+
+    async def write(name: str, disk: Disk) -> None:
+        async with FencedLock(store, name, ttl=TTL) as term:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(5):
+                    await term.to_thread(disk.write)
+            await asyncio.sleep(TTL)
+
+    monkeypatch.setattr(caplog.handler, "filters", [render_slowly])
+    store = MemoryStore()
+    disks = [Disk() for _ in range(20)]
+    writes = asyncio.gather(*(write(str(number), disk) for number, disk in enumerate(disks)))
+    await advance(0.1)
+    for disk, error in zip(disks, cycle([OSError, EOFError, ValueError])):
+        disk.error = error("no response")
+        disk.responds.set()
+    await writes
+    assert caplog.text.count("in write") == 9
+
+
+@virtual_time
+async def test_exception_that_cannot_be_formatted_does_not_replace_the_cancellation(
+    lock: FencedLock, disk: Disk, caplog: pytest.LogCaptureFixture
+) -> None:
+    class ApiError(Exception):
+        def __getattr__(self, field: str) -> object:
+            raise KeyError(field)  # `traceback` asks for `__notes__`
+
+    disk.error = ApiError("over quota")
+    async with lock as term:
+        call = asyncio.create_task(term.to_thread(disk.write))
+        await advance(0.1)
+        call.cancel()
+        disk.responds.set()
+        await asyncio.wait([call])
+    assert call.cancelled()
+    assert "raised ApiError: over quota" in caplog.text
 
 
 @virtual_time
