@@ -105,7 +105,7 @@ AREAS = (
     Area("redis-py", ("redispy/*.py",), ("redispy/", "blocking/test_redispy.py", "blocking/ redis_py_block")),
     Area("programs", ("_process/*.py",), ("process/", "cli/test_run.py")),
     Area("guards", ("fencing/*.py", "fencing/_drivers/*.py", "blocking/_guard.py"), GUARDS),
-    Area("campaign", ("_services/campaign.py", "_services/failures.py"), CORE),
+    Area("campaign", ("_services/campaign.py", "_services/call.py", "_services/failures.py"), CORE),
     Area("quorum", ("stores/_redis/quorum/*.py",), QUORUM),
     Area("data loss", ("stores/_redis/data_loss.py",), DATA_LOSS),
     Area("Redis", ("stores/_redis/script_registry.py", "stores/_redis/store.py", "stores/_redis/requests.py"), REDIS),
