@@ -89,7 +89,7 @@ class View:
         copy = self.latest
         if copy and text == copy.text:
             return copy
-        record = decode(self.name, text)
+        record = _rules.align(self.job, decode(self.name, text))
         # Only candidates watch the record, so the copies of other instances may be out of date.
         if copy and record.revision < copy.record.revision and self.is_candidate and not self.removed:
             self._on_missing()
