@@ -77,14 +77,13 @@ async def test_schedulers_recover_from_an_outage_although_logging_fails() -> Non
 
 
 @pytest.mark.usefixtures("broken_logging")
-@virtual_time
+@from_midnight
 async def test_message_that_cannot_be_logged_is_printed_with_both_exceptions(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with pytest.raises(ValueError, match="no paper"):
-        await Elector(MemoryStore(), "a").run(fail)
+    await Shop(fail).run_for(150)
     printed = capsys.readouterr().err
-    assert "a: the work raised an exception" in printed
+    assert "failed, giving up" in printed
     assert "ValueError: no paper" in printed
     assert "in read_request_id" in printed or "NotImplementedError" in printed
 
