@@ -91,6 +91,16 @@ async def test_instances_with_both_rules_execute_each_run_once(
     assert local_dues(shop) == [f"{day} 03:00" for day in days]
 
 
+@each_change
+@virtual_time
+async def test_runs_that_are_close_together_both_move(before: ZoneInfo, after: ZoneInfo) -> None:
+    set_date("04-30T12:00")
+    shop = Shop(ttl=DAY)
+    await shop.run_for(60, schedule=Cron("0 3,5 * * *", before))
+    await shop.run_for(DAY, schedule=Cron("0 3,5 * * *", after))
+    assert local_dues(shop) == ["05-01 03:00", "05-01 05:00"]
+
+
 @virtual_time
 async def test_status_shows_the_new_time_after_a_deploy() -> None:
     set_date("04-30T12:00")
