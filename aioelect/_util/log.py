@@ -22,7 +22,9 @@ class _SafeLogger(logging.LoggerAdapter[logging.Logger]):
             return
         text = str(msg)
         try:
-            text %= args  # if this failed in a handler, that would print the arguments' reprs, which may hold secrets
+            # A handler whose formatter fails prints the arguments' reprs, and that of an exception may hold a secret.
+            args = tuple(str(arg) if isinstance(arg, BaseException) else arg for arg in args)
+            text %= args
             self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
         except Exception as failure:  # noqa: BLE001 - printed
             _print_unlogged(text, kwargs.get("exc_info"), failure)

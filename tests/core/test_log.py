@@ -118,6 +118,26 @@ async def test_argument_whose_str_raises_is_not_printed_with_its_repr(
 
 
 @virtual_time
+async def test_formatter_that_fails_does_not_print_the_repr_of_an_exception(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Discreet(StoreUnavailable):
+        def __str__(self) -> str:
+            return "no response"
+
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(request_id)s %(message)s"))
+    monkeypatch.setattr(logging.getLogger("aioelect"), "handlers", [handler])
+    faults = Faults(MemoryStore())
+    faults.fail_next(error=Discreet(PASSWORD))
+    async with FencedLock(faults, "a"):
+        pass
+    printed = capsys.readouterr().err
+    assert "--- Logging error ---" in printed and "no response" in printed
+    assert PASSWORD not in printed
+
+
+@virtual_time
 async def test_listener_that_raises_is_not_logged_with_its_repr(caplog: pytest.LogCaptureFixture) -> None:
     def notify(password: str, _: object) -> None:
         raise OSError
