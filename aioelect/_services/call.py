@@ -20,8 +20,12 @@ R = TypeVar("R")
 
 _INTERRUPTED = (
     "%s: the work was cancelled during its cleanup, so a service that it was stopping may still be running. "
-    "If that cleanup always ends by itself, write the work as an async generator, with the cleanup after its `yield`, "
-    "and put @aioelect.shield_cleanup above any other decorator"
+    "If that cleanup always ends by itself, write the work as an async generator, and put @aioelect.shield_cleanup "
+    "above any other decorator. See 'Start and stop a service with each term' in the guide to elections"
+)
+_FAILED_SETUP = (
+    "%s: the work was cancelled while it was handling an exception before its `yield`. If it was stopping a service, "
+    "that may still be running: start the service in the last step before the `yield`"
 )
 
 # The generators are marked instead of their functions, so that the mark survives a `partial` or a lambda.
@@ -32,10 +36,12 @@ def shield_cleanup(work: Callable[P, AsyncIterator[None]]) -> Callable[P, AsyncI
     """Decorate the generator of an `Elector` or of `Partitions`, so that its term never cancels its cleanup.
 
     The cleanup is the code after the `yield`. The term waits for it even if the lock is lost, so it must end by itself.
-    Before the `yield`, the term cancels the work at most once, and the `finally` clause then runs to its end. The
-    term's `start_soon()` tasks are cancelled as usual, and so is the block of another lock that is lost.
+    The term's `start_soon()` tasks are cancelled as usual, and so is the block of another lock that is lost.
 
-    Put this decorator above any other. It is provisional.
+    Before the `yield`, the term cancels the work at most once, and the `finally` clause then runs to its end. If the
+    setup has already raised an exception, that cancellation can interrupt the clause, so start the service last.
+
+    Put this decorator above any other that wraps the generator. It is provisional.
 
     Args:
         work: an async generator function with one `yield`.
@@ -55,7 +61,7 @@ def shield_cleanup(work: Callable[P, AsyncIterator[None]]) -> Callable[P, AsyncI
     """
     if not inspect.isasyncgenfunction(inspect.unwrap(work)):
         name = getattr(work, "__qualname__", "the work")  # the repr of a partial may contain a password
-        message = f"{name} is not an async generator function: use `async def`, and put a `yield` before the cleanup"
+        message = f"{name} needs `async def` and a `yield`: @shield_cleanup is for a generator of Elector or Partitions"
         raise ConfigurationError(message, reason="work")
 
     @wraps(work)
@@ -70,32 +76,47 @@ def shield_cleanup(work: Callable[P, AsyncIterator[None]]) -> Callable[P, AsyncI
 async def call_work(
     work: Callable[[Term], Awaitable[R] | AsyncIterator[None]], lifecycle: Lifecycle, service: object
 ) -> R | None:
-    """Run the user's work, and warn if its cleanup is interrupted. That warning is throttled for each `service`."""
-    warn = partial(log_throttled, service, "interrupted cleanup", logging.WARNING, _INTERRUPTED, lifecycle.name)
+    """Run the user's work, and warn if its cleanup is interrupted. The warnings are throttled for each `service`."""
     started = work(lifecycle.public)
     if isinstance(started, AsyncIterator):
-        await _run_generator(started, lifecycle, warn)
+        await _run_generator(started, lifecycle, service)
         return None
     if not isinstance(started, Awaitable):
-        raise ConfigurationError(f"the work returned {started!r}: define it with `async def`", reason="work")
-    with _if_cancelled_again(warn):
+        message = f"the work returned {started!r}: define it with `async def`, and without @asynccontextmanager"
+        raise ConfigurationError(message, reason="work")
+    with _if_cancelled_again(partial(_warn_of_interruption, lifecycle, service)):
         return await started
 
 
-async def _run_generator(generator: AsyncIterator[None], lifecycle: Lifecycle, warn: Callable[[], None]) -> None:
+async def _run_generator(generator: AsyncIterator[None], lifecycle: Lifecycle, service: object) -> None:
     """Run the generator, and pause it at its `yield` until `term.stopping` is true."""
+    warn = partial(_warn_of_interruption, lifecycle, service)
     manager = asynccontextmanager(lambda: generator)()
-    if generator in _shielded:  # a second cancellation would interrupt the `finally` clause that the first has reached
-        lifecycle.replace_cancellation(current_task().cancel)
-    with _if_cancelled_again(warn):
+    with _shielded_setup(lifecycle, service) if generator in _shielded else _if_cancelled_again(warn):
         await manager.__aenter__()
-    if generator in _shielded:  # `wait_stopping()` returns without a cancellation
-        lifecycle.replace_cancellation(lambda: None)
     try:
         await lifecycle.wait_stopping()
     finally:  # As with a pytest fixture, no error is thrown into the generator, so it continues normally
         with _if_cancelled(warn):
             await manager.__aexit__(None, None, None)
+
+
+@contextmanager
+def _shielded_setup(lifecycle: Lifecycle, service: object) -> Iterator[None]:
+    """Let the term cancel the current task once during the block, and never after it."""
+    lifecycle.replace_cancellation(current_task().cancel)  # a second one would interrupt the `finally` clause
+    try:
+        yield
+    except asyncio.CancelledError as cancelled:
+        # Only now can we see that the setup had failed, and may have been in its `finally` clause already.
+        if isinstance(error := cancelled.__context__, Exception):
+            log_throttled(service, "failed setup", logging.WARNING, _FAILED_SETUP, lifecycle.name, traceback_of=error)
+        raise
+    lifecycle.replace_cancellation(lambda: None)
+
+
+def _warn_of_interruption(lifecycle: Lifecycle, service: object) -> None:
+    log_throttled(service, "interrupted cleanup", logging.WARNING, _INTERRUPTED, lifecycle.name)
 
 
 @contextmanager

@@ -100,7 +100,28 @@ async def test_shielded_cleanup_runs_to_its_end_before_the_next_term_starts(
     terms_so_far: list[int] = []
     await instance.run_one_term(work, ending)
     assert terms_so_far == [1, 1, 1]
-    assert INTERRUPTED not in caplog.text
+    assert "the work was cancelled" not in caplog.text
+
+
+@each_ending
+@virtual_time
+async def test_cancellation_during_the_cleanup_of_a_failed_setup_is_reported_with_its_exception(
+    instance: Instance, ending: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def connect() -> None:
+        raise OSError("the database is gone")
+
+    @shield_cleanup
+    async def work(_: Term) -> AsyncIterator[None]:
+        try:
+            await connect()
+            yield
+        finally:
+            await asyncio.sleep(20)
+
+    await instance.run_one_term(work, ending)
+    assert "start the service in the last step" in caplog.text
+    assert "OSError: the database is gone" in caplog.text
 
 
 @virtual_time
@@ -277,7 +298,7 @@ def synchronous_generator(_: Term) -> Any:
 
 @pytest.mark.parametrize("work", [forever, synchronous_generator, partial(forever, "open sesame"), None])
 def test_function_that_is_no_async_generator_cannot_be_shielded(work: Any) -> None:
-    with pytest.raises(ConfigurationError, match="put a `yield` before the cleanup") as caught:
+    with pytest.raises(ConfigurationError, match="needs `async def` and a `yield`") as caught:
         shield_cleanup(work)
     assert "open sesame" not in str(caught.value)
 
