@@ -25,7 +25,7 @@ _INTERRUPTED = (
 )
 _FAILED_SETUP = (
     "%s: the work was cancelled while it was handling an exception before its `yield`. If it was stopping a service, "
-    "that may still be running: start the service in the last step before the `yield`"
+    "that may still be running, so restart this process. To make this rare, start the service last in the setup"
 )
 
 # The generators are marked instead of their functions, so that the mark survives a `partial` or a lambda.
@@ -39,7 +39,7 @@ def shield_cleanup(work: Callable[P, AsyncIterator[None]]) -> Callable[P, AsyncI
     The term's `start_soon()` tasks are cancelled as usual, and so is the block of another lock that is lost.
 
     Before the `yield`, the term cancels the work at most once, and the `finally` clause then runs to its end. If the
-    setup has already raised an exception, that cancellation can interrupt the clause, so start the service last.
+    setup has already raised an exception, that cancellation can interrupt the clause, and a warning is logged.
 
     Put this decorator above any other that wraps the generator. It is provisional.
 
@@ -104,7 +104,7 @@ async def _run_generator(generator: AsyncIterator[None], lifecycle: Lifecycle, s
 @contextmanager
 def _shielded_setup(lifecycle: Lifecycle, service: object) -> Iterator[None]:
     """Let the term cancel the current task once during the block, and never after it."""
-    lifecycle.replace_cancellation(current_task().cancel)  # a second one would interrupt the `finally` clause
+    lifecycle.replace_cancellation(current_task().cancel)  # repeating it would interrupt the `finally` clause
     try:
         yield
     except asyncio.CancelledError as cancelled:

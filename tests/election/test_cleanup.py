@@ -120,7 +120,7 @@ async def test_cancellation_during_the_cleanup_of_a_failed_setup_is_reported_wit
             await asyncio.sleep(20)
 
     await instance.run_one_term(work, ending)
-    assert "start the service in the last step" in caplog.text
+    assert "restart this process" in caplog.text
     assert "OSError: the database is gone" in caplog.text
 
 

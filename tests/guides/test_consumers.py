@@ -49,7 +49,7 @@ class Shop:
         if kind == "list":
             broker.subscriber(list="orders")(handle)
         else:
-            broker.subscriber(stream=StreamSub("orders", group="shop", consumer=identity))(handle)
+            broker.subscriber(stream=StreamSub("orders", group="shop", consumer=identity, max_records=1))(handle)
         replacements = {
             'print("starting the consumer")': "await broker.start()",
             'print("stopping the consumer")': f"stops.append(await {stop})",
