@@ -1,4 +1,4 @@
-"""The jobs of the Django guide, under gunicorn, with PostgreSQL and Django's default SMTP backend."""
+"""The jobs of the Django guide, under gunicorn, with PostgreSQL and Django's SMTP backend."""
 
 import asyncio
 import re
@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
 
+import django
 import pytest
 
 from aioelect import Scheduler
@@ -72,7 +73,12 @@ def project(tmp_path: Path, postgres: str, monkeypatch: pytest.MonkeyPatch) -> P
 async def mail(project: Path) -> AsyncIterator[MailServer]:
     mail = MailServer()
     with closing(await asyncio.start_server(mail.serve, "127.0.0.1", 0)) as listener:
-        add_settings(project, f"EMAIL_HOST, EMAIL_PORT = {listener.sockets[0].getsockname()}")
+        host, port = listener.sockets[0].getsockname()
+        if django.VERSION >= (6, 1):  # a new project has MAILERS, which excludes the older settings
+            mailer = {"BACKEND": "django.core.mail.backends.smtp.EmailBackend", "OPTIONS": {"host": host, "port": port}}
+            add_settings(project, f"MAILERS['default'] = {mailer}")
+        else:
+            add_settings(project, f"EMAIL_HOST, EMAIL_PORT = {host!r}, {port}")
         yield mail
 
 
