@@ -65,9 +65,11 @@ async def test_failed_tls_is_explained(
         await MysqlStore(secure[0].format(host) + options).names(timeout=TIMEOUT)
 
 
-async def test_server_without_tls_is_not_used_in_plain_text(mysql_servers: Callable[[str], Mysql]) -> None:
-    with pytest.raises(StoreError, match="TLS"):
-        await MysqlStore(mysql_servers(MARIADB).url + "?ssl_mode=REQUIRED").names(timeout=TIMEOUT)
+@pytest.mark.full
+async def test_server_without_tls_is_not_used_in_plain_text() -> None:
+    # Since 11.4, MariaDB generates a certificate and offers TLS by default.
+    with Mysql(MARIADB, ssl="OFF") as server, pytest.raises(StoreError, match="TLS"):
+        await MysqlStore(server.url + "?ssl_mode=REQUIRED").names(timeout=TIMEOUT)
 
 
 async def test_unix_socket_works(mysql_servers: Callable[[str], Mysql]) -> None:
