@@ -82,8 +82,9 @@ async def call_work(
         await _run_generator(started, lifecycle, service)
         return None
     if not isinstance(started, Awaitable):
-        message = f"the work returned {started!r}: define it with `async def`, and without @asynccontextmanager"
-        raise ConfigurationError(message, reason="work")
+        raise ConfigurationError(
+            f"the work returned {started!r}: define it with `async def`, without @asynccontextmanager", reason="work"
+        )
     with _if_cancelled_again(partial(_warn_of_interruption, lifecycle, service)):
         return await started
 
