@@ -5,7 +5,8 @@
 A small server counts concurrent calls, and six instances call it under a `Semaphore`. After every 50 calls, one
 instance is killed and replaced. The server never sees more than 3 calls at a time.
 
-Environment variables: REDIS_URL; TTL (default 3 s); KILLS (10), the number of instances to kill.
+Environment variables: REDIS_URL; TTL (default 3 s); TIMEOUT (10 s), the limit of one call; KILLS (10), the number of
+instances to kill.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from aioelect import Semaphore
 
 PERMITS = 3
 TTL = float(os.environ.get("TTL", "3"))
+TIMEOUT = float(os.environ.get("TIMEOUT", "10"))
 
 
 class Api:
@@ -45,17 +47,25 @@ class Api:
             writer.close()
 
 
+async def call(port: int) -> None:
+    """Call the API once."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with closing(writer):  # even a cancelled call must end before its permit is released
+        await reader.readline()
+    await writer.wait_closed()
+
+
 async def call_repeatedly(port: int) -> None:
     """Run one instance of the service, until the API server is gone."""
     redis = Redis.from_url(os.environ.get("REDIS_URL", "redis://localhost"))
     limit = Semaphore(redis, "api", permits=PERMITS, ttl=TTL)
     with suppress(ConnectionError):
         while True:
-            async with limit:
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                with closing(writer):  # even a cancelled call must end before its permit is released
-                    await reader.readline()
-                await writer.wait_closed()
+            try:
+                async with limit, asyncio.timeout(TIMEOUT):  # a call that hangs must not keep its permit
+                    await call(port)
+            except TimeoutError:
+                print("the API has not responded", flush=True)
 
 
 async def main() -> None:

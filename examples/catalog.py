@@ -10,7 +10,8 @@
 A request waits for a running import, so it never sees old and new prices together. If you kill an import halfway,
 requests get 503 until another import has finished.
 
-Environment variables: REDIS_URL; TTL (default 15 s); DELAY (0.1 s), the time that the import takes for each article.
+Environment variables: REDIS_URL; TTL (default 15 s); DELAY (0.1 s), the time that the import takes for each article;
+TIMEOUT (30 s), the longest that a request or an import may hold the lock.
 """
 
 import asyncio
@@ -31,6 +32,7 @@ ARTICLES = [f"SKU-{number:03}" for number in range(20)]
 REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
 TTL = float(os.environ.get("TTL", "15"))
 DELAY = float(os.environ.get("DELAY", "0.1"))
+TIMEOUT = float(os.environ.get("TIMEOUT", "30"))  # without it, a call that hangs would keep the lock forever
 
 # The requests that have waited for an import all start together. With this pool, they wait for connections.
 redis = Redis.from_pool(BlockingConnectionPool.from_url(REDIS_URL, decode_responses=True))
@@ -50,9 +52,10 @@ app = FastAPI(lifespan=lifespan)
 @app.get("/prices")
 async def list_prices(term: Annotated[Term, locked(redis, "catalog", shared=True, ttl=TTL)]) -> dict[str, int]:
     """Read all prices, beside other requests but never beside an import."""
-    if await redis.get("catalog:state") != "complete":
-        raise HTTPException(503, "the catalogue is incomplete: run the import")
-    prices = {article: int(await redis.get(f"price:{article}") or 0) for article in ARTICLES}
+    async with asyncio.timeout(TIMEOUT):
+        if await redis.get("catalog:state") != "complete":
+            raise HTTPException(503, "the catalogue is incomplete: run the import")
+        prices = {article: int(await redis.get(f"price:{article}") or 0) for article in ARTICLES}
     term.check()  # if this process was paused, an import may have run between two of the reads
     return prices
 
@@ -60,7 +63,7 @@ async def list_prices(term: Annotated[Term, locked(redis, "catalog", shared=True
 async def import_prices(price: int) -> None:
     """Rewrite all prices. The guard rejects the writes of an import that has lost its lock to a newer one."""
     guard = RedisGuard(redis)
-    async with redis, ReadWriteLock(redis, "catalog", ttl=TTL).write() as term:
+    async with redis, ReadWriteLock(redis, "catalog", ttl=TTL).write() as term, asyncio.timeout(TIMEOUT):
         await guard.set(term, "catalog:state", "incomplete")  # the lock doesn't undo the writes of a failed import
         for article in ARTICLES:
             await asyncio.sleep(DELAY)  # stands for a request to the supplier

@@ -1,6 +1,6 @@
 """Keep one WebSocket open for each tenant. The tenants are distributed over the instances, and may change at any time.
 
-This needs aiohttp. Start the stand-in for your provider and a few instances, each in its own terminal:
+This needs aiohttp 3.11 or later. Start the stand-in for your provider and a few instances, each in its own terminal:
 
     python examples/feeds.py upstream
     python examples/feeds.py 8001
@@ -14,8 +14,10 @@ Then change the tenants or kill an instance, and ask any instance who serves whi
 
 A frozen instance keeps its sockets open, so the provider may see a second feed until that instance resumes.
 
-Environment variables: REDIS_URL; UPSTREAM_PORT (default 8000); COUNT (16), the number of partitions; TTL (15) and
-EVERY (2), in seconds.
+A feed that sends nothing for SILENCE seconds is opened again, so SILENCE must exceed a healthy feed's longest pause.
+
+Environment variables: REDIS_URL; UPSTREAM_PORT (default 8000); COUNT (16), the number of partitions; TTL (15),
+EVERY (2) and SILENCE (45), in seconds.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from aiohttp import ClientSession, ClientTimeout, web
+from aiohttp import ClientSession, ClientTimeout, ClientWSTimeout, web
 
 from aioelect import FencedLock, Partition, Partitions, StoreError
 from aioelect.metrics import Metrics
@@ -35,6 +37,7 @@ REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
 UPSTREAM_PORT = int(os.environ.get("UPSTREAM_PORT", "8000"))
 TTL = float(os.environ.get("TTL", "15"))
 EVERY = float(os.environ.get("EVERY", "2"))
+SILENCE = float(os.environ.get("SILENCE", "45"))
 # At most this many instances get work. While a deploy changes the number, some tenants have no feed.
 COUNT = int(os.environ.get("COUNT", "16"))
 
@@ -67,9 +70,12 @@ async def read_feed(tenant: str) -> None:
         # While a deploy changes COUNT, old and new instances put a tenant into different partitions. Without this lock,
         # both would open its feed.
         lock = FencedLock(REDIS_URL, f"example-feed:{tenant}", ttl=TTL, listeners=[feed_metrics])
-        async with lock, new_session() as session, session.ws_connect(f"/feeds/{tenant}", heartbeat=10) as socket:
+        # aiohttp's heartbeat is not used, because it closes a healthy feed if the reply waits behind a backlog.
+        timeout = ClientWSTimeout(ws_receive=SILENCE, ws_close=10)
+        async with lock, new_session() as session, session.ws_connect(f"/feeds/{tenant}", timeout=timeout) as socket:
             async for message in socket:
                 logger.info("%s: %s", tenant, message.data)
+                await asyncio.sleep(0)  # lets the locks be renewed during a backlog, when the read never waits
         logger.warning("%s: the feed was closed", tenant)
     except Exception:
         logger.exception("%s: the feed has failed", tenant)

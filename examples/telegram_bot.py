@@ -12,6 +12,9 @@ A deploy normally repeats no update. If it cuts a handler short or its last requ
 lock, the next leader may repeat one, so make your handlers safe to repeat. As with `start_polling()`, an update whose
 handler fails is logged and dropped. A handler also fails after 30 s, including any wait for Telegram's rate limit.
 
+A handler that needs a guard can take the argument `term`. If the guard raises `NotHeld`, the update is left for the
+next term, so your own error handlers must not catch that exception.
+
 Environment variables: BOT_TOKEN, REDIS_URL, TELEGRAM_URL (for a Bot API server of your own), and TTL (default 15), in
 seconds.
 """
@@ -29,7 +32,7 @@ from aiogram.methods import Response, TelegramMethod
 from aiogram.methods.base import TelegramType
 from aiogram.types import Message, Update
 
-from aioelect import Elector, Term
+from aioelect import Elector, NotHeld, Term
 
 REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
 TELEGRAM_URL = os.environ.get("TELEGRAM_URL", "https://api.telegram.org")
@@ -58,13 +61,15 @@ async def wait_out_rate_limit(
             await asyncio.sleep(error.retry_after)
 
 
-async def handle(update: Update) -> None:
+async def handle(term: Term, update: Update) -> None:
     """Pass an update to its handler. A failure is only logged, so that one update can't block all the later ones."""
     try:
         async with asyncio.timeout(30):
-            result = await dispatcher.feed_update(bot, update)
+            result = await dispatcher.feed_update(bot, update, term=term)
             if isinstance(result, TelegramMethod):  # a handler may return its answer instead of sending it
                 await bot(result)
+    except NotHeld:
+        raise  # the update must stay unconfirmed, so that the next term gets it
     except Exception:
         logger.exception("update %d has failed", update.update_id)
 
@@ -81,7 +86,7 @@ async def poll(term: Term) -> None:
             await asyncio.sleep(1)
             continue
         for update in updates:
-            await handle(update)
+            await handle(term, update)
             offset = update.update_id + 1
     await bot.get_updates(offset, limit=1)  # confirms the last update, so that the next leader doesn't repeat it
 

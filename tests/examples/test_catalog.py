@@ -70,3 +70,11 @@ async def test_catalogue_of_a_killed_import_is_not_served(shell: Shell, shop: As
     assert server.call("MGET", "price:SKU-000", "price:SKU-019") == [b"2", b"1"]
     await import_prices(shell, 3)
     assert set((await shop.get("/prices")).json().values()) == {3}
+
+
+async def test_import_whose_supplier_is_silent_releases_the_lock(shell: Shell, server: Server) -> None:
+    example = shell.example("catalog.py", "2", DELAY="600", TIMEOUT="2", TTL="600")
+    await eventually(lambda: example.process.poll() is not None, PATIENCE)
+    assert "TimeoutError" in example.err
+    assert server.call("GET", "catalog:state") == b"incomplete"
+    assert not server.call("EXISTS", "aioelect:{catalog}")

@@ -42,12 +42,14 @@ class Upstream:
     def feeds(self) -> list[Feed]:
         return [feed for feed in self._feeds if not feed.socket.closed]
 
-    async def start_instance(self, *, count: int = 2, ttl: float = 2) -> Command:
+    async def start_instance(
+        self, *, count: int = 2, ttl: float = 2, silence: float = 600, edits: dict[str, str] | None = None
+    ) -> Command:
         """Start an instance, and wait until it has a feed."""
         port = free_port()
         await web.TCPSite(self.runner, "127.0.0.1", port).start()
         settings = {"UPSTREAM_PORT": str(port), "COUNT": str(count), "TTL": str(ttl), "EVERY": "0.2"}
-        instance = self._shell.example("feeds.py", "0", **settings)
+        instance = self._shell.edited_example("feeds.py", edits or {}, "0", SILENCE=str(silence), **settings)
         self._instances[f"127.0.0.1:{port}"] = instance
         await eventually(lambda: any(feed.instance is instance for feed in self.feeds), PATIENCE)
         return instance
@@ -121,6 +123,27 @@ async def test_feed_that_the_upstream_closes_is_opened_again(upstream: Upstream,
     await feed.socket.close()
     await feed.instance.says(f"{feed.tenant}: the feed was closed")
     await upstream.each_tenant_has_one_feed(*instances)
+
+
+async def test_feed_that_falls_silent_is_opened_again(upstream: Upstream) -> None:
+    upstream.tenants = {"acme"}
+    instance = await upstream.start_instance(count=1, ttl=15, silence=2)
+    (silent,) = upstream.feeds
+    await instance.says("acme: the feed has failed")
+    await eventually(lambda: upstream.feeds and silent not in upstream.feeds, PATIENCE)
+
+
+async def test_backlog_arrives_completely_on_one_feed(upstream: Upstream) -> None:
+    upstream.tenants = {"acme"}
+    slow_handler = {"import sys": "import sys, time", "message.data)": "message.data); time.sleep(0.001)"}
+    instance = await upstream.start_instance(count=1, ttl=5, edits=slow_handler)
+    (feed,) = upstream.feeds
+    for number in range(6000):
+        await feed.socket.send_str(str(number))
+    await eventually(lambda: "acme: 5999" in instance.err or "is lost" in instance.err, PATIENCE)
+    assert instance.err.count("INFO:feeds:acme:") == 6000
+    assert "is lost" not in instance.err
+    assert upstream.feeds == [feed]
 
 
 async def test_tenant_with_an_invalid_name_does_not_interrupt_the_other_feeds(upstream: Upstream) -> None:

@@ -28,3 +28,16 @@ async def test_each_job_is_finished_once_despite_a_crash(shell: Shell, tmp_path:
     with closing(sqlite3.connect(tmp_path / "jobs.db", timeout=30)) as db:
         await eventually(lambda: not db.execute("SELECT * FROM jobs WHERE done IS NULL").fetchall(), PATIENCE)
         assert [job for (job,) in db.execute("SELECT job FROM log WHERE what = 'done'")] == list(range(1, 13))
+
+
+@pytest.mark.full
+async def test_backlog_of_jobs_that_never_await_is_finished_in_one_term(shell: Shell) -> None:
+    backlog = {
+        "await asyncio.sleep(0.1 * EVERY)": "time.sleep(0.02)",
+        "time.time() + number * EVERY / 2": "number",
+        "range(1, 13)": "range(1, 301)",
+    }
+    instance = shell.edited_example("job_table.py", backlog, TTL="5")
+    await instance.says("finished job 300")
+    assert instance.out.count("became the leader") == 1
+    assert instance.out.count("running job") == 300

@@ -40,9 +40,11 @@ class Telegram:
         app.router.add_post("/{bot}/sendMessage", self._send_message)
         self.runner = web.AppRunner(app, shutdown_timeout=0.1)
 
-    def start_instance(self, ttl: float = 60) -> Command:
+    def start_instance(self, ttl: float = 60, edits: dict[str, str] | None = None) -> Command:
         url = f"http://127.0.0.1:{self.port}"
-        return self._shell.example("telegram_bot.py", BOT_TOKEN="1:secret", TELEGRAM_URL=url, TTL=str(ttl))
+        return self._shell.edited_example(
+            "telegram_bot.py", edits or {}, BOT_TOKEN="1:secret", TELEGRAM_URL=url, TTL=str(ttl)
+        )
 
     async def has_answered(self, text: str) -> None:
         await eventually(lambda: any(answered == text for _, answered in self.answers), START_TIME)
@@ -112,6 +114,37 @@ async def test_failing_handler_does_not_block_later_messages(telegram: Telegram)
     await telegram.has_answered("four")
     assert "update 2 has failed" in instance.err
     assert [text for _, text in telegram.answers] == ["one", "three", "four"]
+
+
+GUARDED_HANDLER = """
+import sqlite3, time
+from aioelect.fencing import SqliteGuard
+guard = SqliteGuard(sqlite3.connect("bot.db"))
+faulty = ["three"]
+
+@dispatcher.message()
+async def echo(message: Message, term: Term) -> None:
+    if message.text in faulty:
+        faulty.clear()
+        {fault}
+    with guard.transaction(term):
+        pass
+"""
+FAULTS = {
+    # This token is above the current term's, and below that of the next one.
+    "StaleToken": "with guard.transaction(term.token + 1, resource=term.resource): pass",
+    "is lost": "time.sleep(term.remaining() + 0.1)",
+}
+
+
+@pytest.mark.parametrize("error", FAULTS)
+async def test_update_that_a_guard_refuses_is_handled_in_the_next_term(telegram: Telegram, error: str) -> None:
+    header = "\n@dispatcher.message()\nasync def echo(message: Message) -> None:\n"
+    telegram.may_confirm.set()
+    instance = telegram.start_instance(6, {header: GUARDED_HANDLER.format(fault=FAULTS[error])})
+    await telegram.has_answered("four")
+    assert error in instance.err
+    assert [text for _, text in telegram.answers] == TEXTS
 
 
 async def test_temporary_errors_of_telegram_neither_lose_nor_repeat_an_answer(telegram: Telegram) -> None:

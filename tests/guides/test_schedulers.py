@@ -66,3 +66,19 @@ async def test_slow_apscheduler_job_overlaps_neither_itself_nor_the_next_leader(
             first.stop()
             await eventually(lambda: len(steps) >= 5, PATIENCE)
     assert steps == ["begin", "end"] * (len(steps) // 2)
+
+
+async def test_apscheduler_job_that_hangs_times_out_and_its_skipped_runs_are_logged(
+    redis: Redis, caplog: pytest.LogCaptureFixture
+) -> None:
+    guide = load_block("other-schedulers.md", "work", FAST_APSCHEDULER | {"timeout(300)": "timeout(0.3)"})
+    runs = []
+
+    async def report() -> None:
+        runs.append(True)
+        await asyncio.Event().wait()
+
+    vars(guide)["report"] = report
+    async with Elector(redis, "apscheduler").running(guide.work):
+        await eventually(lambda: len(runs) > 1 and "this run is skipped" in caplog.text, PATIENCE)
+    assert "TimeoutError" in caplog.text

@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from support.guides import replace_all
 from support.processes import spawn
 from support.wait import eventually
 
@@ -84,6 +85,11 @@ class Shell:
 
     def example(self, script: str, *args: str, **env: str) -> Command:
         return self.start(sys.executable, "-P", EXAMPLES / script, *args, **env)
+
+    def edited_example(self, script: str, replacements: dict[str, str], *args: str, **env: str) -> Command:
+        """Run an example as a reader might have changed it. Each key of `replacements` must occur in it."""
+        code = replace_all((EXAMPLES / script).read_text(), replacements)
+        return self.start(sys.executable, "-P", "-c", code, *args, **env)
 
     async def call(self, *args: str, code: int = 0) -> Command:
         """Run `aioelect` to completion, and check the exit code."""

@@ -14,7 +14,12 @@ def read_block(page: str, text: str, replacements: dict[str, str] | None = None)
     """
     blocks: list[str] = re.findall(r"```python\n(.*?)```", (GUIDES / page).read_text(), re.DOTALL)
     (code,) = [block for block in blocks if text in block]
-    for old, new in (replacements or {}).items():
+    return replace_all(code, replacements or {})
+
+
+def replace_all(code: str, replacements: dict[str, str]) -> str:
+    """Replace each key with its value, and fail if a key doesn't occur."""
+    for old, new in replacements.items():
         assert old in code, old
         code = code.replace(old, new)
     return code
