@@ -1,14 +1,14 @@
-"""The service in docs/guides/elections.md, with a real FastStream broker whose `stop()` waits for a slow message."""
+"""The advice on FastStream in docs/guides/consumers.md, with a real broker as the service of elections.md."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 from redis.asyncio import Redis
 
-from aioelect import Elector
+from aioelect import Elector, LeaseLost
 from support.commands import PATIENCE
 from support.guides import read_block
 from support.proxy import Proxy
@@ -20,6 +20,14 @@ pytestmark = pytest.mark.full
 TTL = 5
 SLOW = 0  # this message takes until the test lets it finish
 ORDERS = list(range(1, 11))
+
+
+def service(build: Callable[[], object], replacements: dict[str, str] | None = None, **names: object) -> Any:
+    """Return the work of the guide to elections, with `build` instead of its class `Consumer`."""
+    replacements = {"Consumer()": "build()", "asyncio.run(main())": "", **(replacements or {})}
+    guide: dict[str, Any] = {"build": build, **names}
+    exec(read_block("elections.md", "# service.py", replacements), guide)  # noqa: S102
+    return guide["work"]
 
 
 class Shop:
@@ -34,7 +42,7 @@ class Shop:
         self._redis = redis
         self._stack = stack
 
-    async def start(self, identity: str, store: Server | Proxy, kind: str, stop: str = "broker.stop()") -> Elector:
+    async def start(self, identity: str, store: Server | Proxy, kind: str, stop: str = "consumer.stop()") -> Elector:
         from faststream.redis import RedisBroker, StreamSub
 
         async def handle(order: int) -> None:
@@ -45,20 +53,17 @@ class Shop:
             await asyncio.sleep(0.05)
             self.done = [*done, (identity, order)]
 
-        broker = RedisBroker(self._server.url)
-        if kind == "list":
-            broker.subscriber(list="orders")(handle)
-        else:
-            broker.subscriber(stream=StreamSub("orders", group="shop", consumer=identity, max_records=1))(handle)
-        replacements = {
-            'print("starting the consumer")': "await broker.start()",
-            'print("stopping the consumer")': f"stops.append(await {stop})",
-            "asyncio.run(main())": "",
-        }
-        guide: dict[str, Any] = {"broker": broker, "stops": self.stops}
-        exec(read_block("elections.md", "# service.py", replacements), guide)  # noqa: S102
+        def build() -> RedisBroker:
+            broker = RedisBroker(self._server.url)
+            if kind == "list":
+                broker.subscriber(list="orders")(handle)
+            else:
+                broker.subscriber(stream=StreamSub("orders", group="shop", consumer=identity, max_records=1))(handle)
+            return broker
+
+        work = service(build, {"await consumer.stop()": f"stops.append(await {stop})"}, stops=self.stops)
         elector = Elector(store.url, "consumer", ttl=TTL, shutdown_timeout=0.1, identity=identity)
-        return await self._stack.enter_async_context(elector.running(guide["work"]))
+        return await self._stack.enter_async_context(elector.running(work))
 
     async def publish(self, kind: str, order: int) -> None:
         from faststream.redis import RedisBroker
@@ -118,7 +123,7 @@ async def test_leader_that_steps_down_finishes_its_message_and_stops_consuming(s
     await shop.check_that_only_one_consumes("list", "new")
 
 
-@pytest.mark.parametrize("stop", ["broker.stop()", "asyncio.shield(broker.stop())"])
+@pytest.mark.parametrize("stop", ["consumer.stop()", "asyncio.shield(consumer.stop())"])
 async def test_leader_has_one_consumer_after_its_store_has_restarted_empty(
     shop: Shop, own_server: Server, stop: str
 ) -> None:
@@ -130,3 +135,72 @@ async def test_leader_has_one_consumer_after_its_store_has_restarted_empty(
     await shop.finish_slow_message()
     await eventually(lambda: elector.is_leader, PATIENCE)
     await shop.check_that_only_one_consumes("stream", "old")
+
+
+@pytest.mark.parametrize(
+    ("server_version", "option"), [("redis-8.8", "claim_min_idle_time"), ("redis-6.2", "min_idle_time")]
+)
+@pytest.mark.parametrize("fault", ["is cancelled", "raises LeaseLost"])
+async def test_stream_subscriber_loses_no_message(server: Server, option: str, fault: str) -> None:
+    from faststream.redis import RedisBroker, StreamSub
+
+    done: set[int] = set()
+    interrupted: list[int] = []
+
+    async def handle(order: int) -> None:
+        if order == 5 and not interrupted:
+            interrupted.append(order)
+            (await elector.wait_elected()).resign()
+            if fault == "raises LeaseLost":
+                raise LeaseLost("the lock is lost", name="consumer", reason="taken", token=1)
+            await asyncio.Event().wait()
+        done.add(order)
+
+    def build() -> RedisBroker:
+        broker = RedisBroker(server.url, graceful_timeout=0.1)
+        common: dict[str, Any] = {"group": "shop", "consumer": "leader", "max_records": 1}
+        claiming: dict[str, Any] = {**common, option: 500}
+        broker.subscriber(stream=StreamSub("orders", **claiming))(handle)
+        if option == "min_idle_time":
+            broker.subscriber(stream=StreamSub("orders", **common))(handle)
+        return broker
+
+    server.call("XGROUP", "CREATE", "orders", "shop", "0", "MKSTREAM")
+    async with RedisBroker(server.url) as publisher:
+        for order in range(30):
+            await publisher.publish(order, stream="orders")
+    elector = Elector(server.url, "consumer", ttl=TTL)
+    async with elector.running(service(build)):
+        await eventually(lambda: len(done) == 30 and not server.call("XPENDING", "orders", "shop")[0], PATIENCE)
+    assert interrupted == [5]
+
+
+async def test_broker_that_is_built_in_each_term_receives_messages_after_a_failed_stop(
+    own_server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    from faststream.redis import RedisBroker
+
+    done: list[int] = []
+
+    async def handle(order: int) -> None:
+        done.append(order)
+
+    def build() -> RedisBroker:
+        broker = RedisBroker(own_server.url)
+        broker.subscriber("orders")(handle)
+        return broker
+
+    def is_subscribed() -> bool:
+        return bool(own_server.call("PUBSUB", "CHANNELS", "orders"))
+
+    async with Elector(own_server.url, "consumer", ttl=TTL).running(service(build)):
+        await eventually(is_subscribed, PATIENCE)
+        own_server.kill()
+        await eventually(lambda: "the work raised" in caplog.text, PATIENCE)
+        await own_server.astart()
+        await eventually(is_subscribed, PATIENCE)
+        async with RedisBroker(own_server.url) as publisher:
+            for order in ORDERS:
+                await publisher.publish(order, "orders")
+        await eventually(lambda: ORDERS[-1] in done, PATIENCE)
+    assert done == ORDERS

@@ -1,7 +1,9 @@
 """The reader in docs/guides/elections.md, on real connections."""
 
 import asyncio
-from contextlib import closing
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
@@ -14,21 +16,56 @@ from support.servers import free_port
 from support.wait import eventually
 
 
-@pytest.mark.parametrize("fault", ["falls silent", "closes in the middle of a line"])
-async def test_reader_connects_again_after_its_feed_has_failed(fault: str, caplog: pytest.LogCaptureFixture) -> None:
+@asynccontextmanager
+async def reading(
+    elector: Elector, data: bytes, handle: Callable[[bytes], object], *, silence: float = 600, closes: bool = False
+) -> AsyncIterator[None]:
+    """Run the guide's reader. Its feed sends `data` on each connection, and then closes or falls silent."""
+
     async def feed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
-            writer.write(b"whole\nhal")
-            if fault == "falls silent":
+            writer.write(data)
+            if not closes:
                 await reader.read()
 
-    received: list[bytes] = []
     port = free_port()
-    replacements = {'"feed.example.com", 4000': f"'127.0.0.1', {port}", "timeout(45)": "timeout(0.1)"}
-    guide: dict[str, Any] = {"print": lambda _, line: received.append(line)}
+    replacements = {'"feed.example.com", 4000': f"'127.0.0.1', {port}", "timeout(45)": f"timeout({silence})"}
+    guide: dict[str, Any] = {"print": lambda _, line: handle(line)}
     exec(read_block("elections.md", "open_connection(", replacements), guide)  # noqa: S102
-    elector = Elector(MemoryStore(), "feed", ttl=3)
     async with await asyncio.start_server(feed, "127.0.0.1", port), elector.running(guide["work"]):
+        yield
+
+
+@pytest.mark.parametrize("closes", [False, True], ids=["falls silent", "closes in the middle of a line"])
+async def test_reader_connects_again_after_its_feed_has_failed(closes: bool, caplog: pytest.LogCaptureFixture) -> None:
+    received: list[bytes] = []
+    async with reading(
+        Elector(MemoryStore(), "feed", ttl=3), b"whole\nhal", received.append, silence=0.1, closes=closes
+    ):
         await eventually(lambda: len(received) > 1, PATIENCE)
     assert set(received) == {b"whole\n"}
     assert "the work raised an exception" in caplog.text
+
+
+@pytest.mark.full
+async def test_reader_handles_a_backlog_in_one_term() -> None:
+    def handle(line: bytes) -> None:
+        time.sleep(0.001)
+        received.append(line)
+
+    lines = [b"%d\n" % number for number in range(6000)]
+    received: list[bytes] = []
+    elector = Elector(MemoryStore(), "feed", ttl=5)
+    async with reading(elector, b"".join(lines), handle):
+        term = await elector.wait_elected()
+        await eventually(lambda: len(received) >= len(lines), PATIENCE)
+        assert term.is_valid
+    assert received == lines
+
+
+@pytest.mark.full
+async def test_reader_of_a_quiet_feed_does_not_delay_a_shutdown() -> None:
+    received: list[bytes] = []
+    elector = Elector(MemoryStore(), "feed", ttl=600, shutdown_timeout=600)
+    async with asyncio.timeout(PATIENCE), reading(elector, b"only\n", received.append):
+        await eventually(lambda: received, PATIENCE)
