@@ -1,19 +1,19 @@
-"""The warnings about a thread whose call has been cancelled, so that its caller can't report what becomes of it."""
+"""The warnings about work that hangs or fails where no exception can tell the user."""
 
 import logging
 
-from aioelect._util.log import log_throttled
+from aioelect._util.log import log_throttled, logger
 
 
 def warn_of_failed_thread(source: object, name: str, error: BaseException) -> None:
-    """Report the thread's exception. Many threads can fail at once, so this is throttled for the store `source`."""
+    """Report the exception of a cancelled call. Many can fail at once, so this is throttled for the store `source`."""
     kind = type(error).__name__
     message = "%s: the thread of a cancelled call raised %s: %s"
     log_throttled(source, ("failed thread", kind), logging.WARNING, message, name, kind, error, traceback_of=error)
 
 
 def warn_of_hung_thread(source: object, name: str) -> None:
-    """Report a thread that hasn't returned.
+    """Report the thread of a cancelled call that hasn't returned.
 
     `source` identifies the term, for throttling, so that other locks' threads can't suppress a leader's only warning.
     """
@@ -23,3 +23,12 @@ def warn_of_hung_thread(source: object, name: str) -> None:
         "between them. If it never returns, end this process with SIGKILL"
     )
     log_throttled(source, "hung thread", logging.WARNING, message, name)
+
+
+def warn_of_hung_iteration(name: str, seconds: float) -> None:
+    """Report an iteration of `Term.every()` that takes too long."""
+    message = (
+        "%s: an iteration of term.every() has been running for %g s, and no other instance can take over while "
+        "it hangs: limit its I/O with asyncio.timeout(), and run blocking code with term.to_thread()"
+    )
+    logger.warning(message, name, seconds)
