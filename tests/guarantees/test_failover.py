@@ -26,6 +26,7 @@ from support.etcd import Etcd
 from support.kubernetes import Kubernetes
 from support.postgres import Postgres
 from support.servers import Server
+from support.terms import renew_once
 from support.topologies import Cluster, SentinelGroup, start_replica_of
 from support.wait import eventually
 
@@ -111,7 +112,7 @@ async def test_overlap_continues_while_the_old_master_accepts_writes(
     await renew(term)
     deployment.masters[0].call("CONFIG", "SET", "min-replicas-to-write", 2)
     with pytest.raises(StoreError):
-        await term.renew()
+        await renew_once(term)
 
 
 @on("postgres", *MYSQL)

@@ -12,6 +12,7 @@ from aioelect.stores import ConsulStore, ZooKeeperStore
 from aioelect.stores.abc import Store
 from support.consul import Consul
 from support.ensemble import Ensemble, Member
+from support.terms import renew_once
 from support.wait import eventually
 from support.zookeeper import ZooKeeper
 
@@ -57,7 +58,7 @@ def followers(ensemble: Ensemble) -> list[Member]:
 
 async def renewed(term: Term) -> bool:
     with suppress(StoreUnavailable):
-        await term.renew()
+        await renew_once(term)
         return True
     return False
 

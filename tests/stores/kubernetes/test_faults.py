@@ -16,6 +16,7 @@ from aioelect.stores import KubernetesStore
 from aioelect.stores.abc import Claim, Granted
 from support.kubernetes import Kubernetes
 from support.proxy import Proxy
+from support.terms import renew_once
 from support.wait import eventually
 
 NewStore = Callable[..., KubernetesStore]
@@ -91,7 +92,7 @@ async def test_undoing_an_acquisition_does_not_affect_another_holder(
 ) -> None:
     async with FencedLock(new_store(), unanswered.name, ttl=100) as term:
         assert not await store.release(unanswered, timeout=10)
-        await term.renew()
+        await renew_once(term)
 
 
 async def test_renewal_and_release_succeed_after_a_lost_reply(

@@ -14,6 +14,7 @@ from aioelect.stores.abc import Claim, Store
 from support.pgbouncer import via
 from support.postgres import Postgres, execute, hanging, sessions
 from support.proxy import Proxy
+from support.terms import renew_once
 from support.wait import eventually
 
 TIMEOUT = 30
@@ -53,7 +54,7 @@ async def test_held_lock_survives_a_burst_of_acquisitions(
     store = store_class(postgres)
     async with FencedLock(store, "held") as term:
         await asyncio.gather(*(hold(FencedLock(store, str(n))) for n in range(burst)))
-        await term.renew()
+        await renew_once(term)
 
 
 @pytest.mark.parametrize(("option", "argument", "limit"), [("", None, 3), ("5", None, 5), ("5", 4, 4)])
@@ -121,7 +122,7 @@ async def test_silent_connection_gets_a_spare_after_a_slow_reply(url: str, proxy
 async def test_uncontended_lock_takes_ten_iterations_of_the_event_loop(postgres: str) -> None:
     lock = FencedLock(PostgresStore(postgres), "a", ttl=LONG)
     async with lock as term:
-        await term.renew()
+        await renew_once(term)
     with patch.object(DefaultSelector, "select", autospec=True, side_effect=DefaultSelector.select) as select:
         await hold(lock, times=50)
     assert 0 < select.call_count / 50 < 12  # `hold()` adds one
@@ -189,7 +190,7 @@ async def test_leader_keeps_its_term_when_the_server_becomes_slow(
     store = store_class(url)
     async with Elector(store, "leader", ttl=5) as elector:
         term = await elector.wait_elected()
-        await term.renew()  # waits for the connection for renewals, which is opened in the background
+        await renew_once(term)  # waits for the connection for renewals, which is opened in the background
         before = await store.holder("leader", timeout=TIMEOUT)
         opened = proxy.accepted  # a busy machine may have caused spare connections already
         proxy.reply(times=None).delay(1)  # a fifth of the ttl, like 3 s at the default
@@ -206,7 +207,7 @@ async def test_leader_keeps_its_term_when_the_server_becomes_slow(
 async def test_many_locks_are_kept_when_the_server_becomes_slow(url: str, proxy: Proxy) -> None:
     store = PostgresStore(url)
     terms = [await FencedLock(store, str(n), ttl=10).acquire() for n in range(30)]
-    await terms[0].renew()
+    await renew_once(terms[0])
     proxy.reply(times=None).delay(2)  # a renewal that has to wait for another batch has only ttl/15 to spare
     await asyncio.sleep(16)
     assert all(term.is_valid for term in terms)
@@ -225,7 +226,7 @@ async def test_connecting_may_take_longer_than_a_request(
 async def test_dead_connections_are_replaced_before_the_deadline(postgres: str) -> None:
     store = PostgresStore(postgres)
     terms = [await FencedLock(store, str(n), ttl=4).acquire() for n in range(20)]
-    await terms[0].renew()
+    await renew_once(terms[0])
     with hanging(*sessions(postgres)):
         await asyncio.sleep(4)
         assert all(term.is_valid for term in terms)

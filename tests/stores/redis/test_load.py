@@ -11,6 +11,7 @@ from aioelect.stores import QuorumStore, RedisStore
 from aioelect.stores.abc import Store
 from support.proxy import Proxy
 from support.servers import Server
+from support.terms import renew_once
 from support.topologies import Cluster
 
 pytestmark = pytest.mark.full
@@ -48,7 +49,7 @@ async def test_burst_succeeds_and_a_held_lock_is_kept(store: Store, name: str) -
     async with FencedLock(store, name, ttl=30) as term:
         burst = asyncio.gather(*(take_and_release(store, f"{name}-{number}", 30) for number in range(1000)))
         while not burst.done():
-            await term.renew()
+            await renew_once(term)
             await asyncio.wait({burst}, timeout=0.1)
         await burst
     await store.aclose()
