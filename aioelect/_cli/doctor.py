@@ -7,6 +7,7 @@ import click
 from aioelect import AioelectError, FencedLock, NotAcquired, StoreError
 from aioelect._cli.options import json_option, with_store
 from aioelect._cli.output import one_line, print_json
+from aioelect._term import lifecycle_of
 from aioelect.instrumentation import Event, RequestFailed
 from aioelect.stores.abc import DiagnosingStore, Finding, Store
 
@@ -47,7 +48,7 @@ async def _try_lock(store: Store) -> Finding:
     events: list[Event] = []
     try:  # `wait` allows for a second attempt with a longer timeout, if the store is slow
         async with FencedLock(store, _TRIAL_LOCK, ttl=30, wait=5, listeners=[events.append]) as term:
-            await term.renew()
+            await lifecycle_of(term).renew()  # term.renew() would retry, and hide a failure
     except NotAcquired:
         advice = "Another `aioelect doctor` is running or was interrupted. Try again in 30 seconds."
         return Finding("warning", "lock", f"the trial lock {_TRIAL_LOCK!r} is already held", advice)

@@ -334,6 +334,37 @@ async def test_interrupted_acquire_is_undone(server: Server, how: str) -> None:
     assert not is_held(server, "stock")
 
 
+async def test_ctrl_c_ends_the_retries_of_a_renewal_but_not_the_term(server: Server) -> None:
+    script = """
+        import logging
+        from aioelect.blocking import Lease
+        from aioelect.instrumentation import RequestFailed
+        from aioelect.stores import MemoryStore
+        from aioelect.testing import Faults
+
+        def on_signal(*_):
+            signal.signal(signal.SIGINT, lambda *_: None)
+            raise KeyboardInterrupt
+
+        def interrupt(event):
+            if isinstance(event, RequestFailed):
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        signal.signal(signal.SIGINT, on_signal)
+        logging.disable(logging.WARNING)
+        faults = Faults(MemoryStore())
+        with Lease(faults, "stock", ttl=600, listeners=[interrupt]) as term:
+            faults.fail_next(1000, request="renew")
+            try:
+                term.renew()
+            except KeyboardInterrupt:
+                term.check()
+            else:
+                sys.exit("the call was not interrupted")
+    """
+    await run(server, script)
+
+
 USES = {
     "with": "with lock: pass",
     "decorator": "lock(lambda: None)()",

@@ -9,6 +9,8 @@ from redis.asyncio import Redis
 from aioelect import FencedLock
 from aioelect.stores import SqliteStore
 from support.commands import Shell
+from support.proxy import Proxy
+from support.rules import Command
 from support.servers import Server, free_port
 
 
@@ -39,6 +41,16 @@ async def test_failed_release_is_an_error(shell: Shell, own_server: Server) -> N
     own_server.call("ACL", "SETUSER", "default", "-@all", "+@scripting", "+@read", "+set", "+pexpire", "+time", "+zrem")
     doctor = await shell.call("doctor", "--store", own_server.url, code=2)
     assert "could not be released" in doctor.out
+
+
+@pytest.mark.full
+async def test_one_failed_renewal_is_an_error(shell: Shell, server: Server, proxy: Proxy) -> None:
+    def is_renewal(command: Command) -> bool:
+        return command.name.startswith("EVAL") and bool(server.call("EXISTS", "aioelect:{aioelect-doctor}"))
+
+    renewal = proxy.request(is_renewal).drop()
+    assert (await examine(shell, proxy.url, 2))["lock"] == "error"
+    assert renewal.hits
 
 
 @pytest.mark.full

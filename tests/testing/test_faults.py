@@ -2,6 +2,7 @@
 
 import asyncio
 
+from aioelect import Lease
 from aioelect.stores import MemoryStore
 from aioelect.stores.abc import ConcurrencyLimitedStore
 from aioelect.testing import Faults, virtual_time
@@ -32,3 +33,11 @@ async def test_request_and_reply_are_delayed_separately() -> None:
     await asyncio.sleep(0.2)
     assert await store.read_record("a", timeout=1) == "value"
     assert await write and elapsed() == 4
+
+
+@virtual_time
+async def test_lose_does_not_wait_for_a_store_that_is_unavailable() -> None:
+    term = await Lease(faults := Faults(MemoryStore()), "a", ttl=60).acquire()
+    faults.fail_next(request="renew")
+    await faults.lose(term)
+    assert term.is_valid
