@@ -1,7 +1,8 @@
-"""The warnings about work that hangs or fails where no exception can tell the user."""
+"""The warnings about work that hangs, fails or is cut off where no exception can tell the user."""
 
 import logging
 
+from aioelect._core.context import LockContext
 from aioelect._util.log import log_throttled, logger
 
 
@@ -32,3 +33,14 @@ def warn_of_hung_iteration(name: str, seconds: float) -> None:
         "it hangs: limit its I/O with asyncio.timeout(), and run blocking code with term.to_thread()"
     )
     logger.warning(message, name, seconds)
+
+
+def warn_of_shutdown_timeout(context: LockContext) -> None:
+    """Report a leader or a partition whose work has not ended in time. A job's attempt has its own report."""
+    if context.kind in ("election", "partition"):
+        message = (
+            "%s: the work has not ended within shutdown_timeout (%g s), and may be cut off: end it when term.stopping "
+            "is true, or raise the timeout"
+        )
+        timeout = context.shutdown_timeout
+        log_throttled(context.traffic, "shutdown timeout", logging.WARNING, message, context.name, timeout)

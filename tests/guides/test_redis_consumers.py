@@ -81,6 +81,7 @@ async def test_shutdown_that_outlasts_its_timeout_loses_no_entry(billing: Billin
     leader = await billing.start_two()
     leader.process.terminate()
     assert await leader.exited() == 0
+    assert "within shutdown_timeout" in leader.out
     await billing.has_handled(ORDERS)
 
 
