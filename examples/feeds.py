@@ -15,6 +15,7 @@ Then change the tenants or kill an instance, and ask any instance who serves whi
 A frozen instance keeps its sockets open, so the provider may see a second feed until that instance resumes.
 
 A feed that sends nothing for SILENCE seconds is opened again, so SILENCE must exceed a healthy feed's longest pause.
+A provider that sends pings may close a feed during a backlog, and its unread messages are then lost.
 
 Environment variables: REDIS_URL; UPSTREAM_PORT (default 8000); COUNT (16), the number of partitions; TTL (15),
 EVERY (2) and SILENCE (45), in seconds.
@@ -65,7 +66,11 @@ async def read_tenants() -> list[str]:
 
 
 async def read_feed(tenant: str) -> None:
-    """Read a tenant's feed until it ends. Errors are only logged, so that the other tenants' feeds continue."""
+    """Read a tenant's feed until it ends. Errors are only logged, so that the other tenants' feeds continue.
+
+    That includes a failure to connect, which may be this tenant's alone. Alert on the log message, because the
+    partition doesn't move to another instance.
+    """
     try:
         # While a deploy changes COUNT, old and new instances put a tenant into different partitions. Without this lock,
         # both would open its feed.

@@ -13,7 +13,8 @@ lock, the next leader may repeat one, so make your handlers safe to repeat. As w
 handler fails is logged and dropped. A handler also fails after 30 s, including any wait for Telegram's rate limit.
 
 A handler that needs a guard can take the argument `term`. If the guard raises `NotHeld`, the update is left for the
-next term, so your own error handlers must not catch that exception.
+next term, so your own error handlers must not catch that exception. In `handle()`, add the connection errors of your
+database to `NotHeld`, or all updates that arrive during its outage are dropped.
 
 Environment variables: BOT_TOKEN, REDIS_URL, TELEGRAM_URL (for a Bot API server of your own), and TTL (default 15), in
 seconds.
@@ -68,9 +69,9 @@ async def handle(term: Term, update: Update) -> None:
             result = await dispatcher.feed_update(bot, update, term=term)
             if isinstance(result, TelegramMethod):  # a handler may return its answer instead of sending it
                 await bot(result)
-    except NotHeld:
+    except* NotHeld:  # also matches inside the exception group of a handler's TaskGroup
         raise  # the update must stay unconfirmed, so that the next term gets it
-    except Exception:
+    except* Exception:
         logger.exception("update %d has failed", update.update_id)
 
 

@@ -118,6 +118,7 @@ async def test_failing_handler_does_not_block_later_messages(telegram: Telegram)
 
 GUARDED_HANDLER = """
 import sqlite3, time
+from aioelect import StaleToken
 from aioelect.fencing import SqliteGuard
 guard = SqliteGuard(sqlite3.connect("bot.db"))
 faulty = ["three"]
@@ -133,6 +134,7 @@ async def echo(message: Message, term: Term) -> None:
 FAULTS = {
     # This token is above the current term's, and below that of the next one.
     "StaleToken": "with guard.transaction(term.token + 1, resource=term.resource): pass",
+    "in a group": "raise ExceptionGroup('in a group', [StaleToken('a newer holder has written')])",
     "is lost": "time.sleep(term.remaining() + 0.1)",
 }
 

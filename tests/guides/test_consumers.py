@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from redis.asyncio import Redis
 
-from aioelect import Elector, LeaseLost
+from aioelect import Elector, LeaseLost, Term
 from support.commands import PATIENCE
-from support.guides import read_block
+from support.guides import load_block, read_block
 from support.proxy import Proxy
 from support.servers import Server
 from support.wait import eventually
@@ -141,7 +141,7 @@ async def test_leader_has_one_consumer_after_its_store_has_restarted_empty(
     ("server_version", "option"), [("redis-8.8", "claim_min_idle_time"), ("redis-6.2", "min_idle_time")]
 )
 @pytest.mark.parametrize("fault", ["is cancelled", "raises LeaseLost"])
-async def test_stream_subscriber_loses_no_message(server: Server, option: str, fault: str) -> None:
+async def test_stream_subscriber_loses_no_message(server: Server, redis: Redis, option: str, fault: str) -> None:
     from faststream.redis import RedisBroker, StreamSub
 
     done: set[int] = set()
@@ -158,20 +158,21 @@ async def test_stream_subscriber_loses_no_message(server: Server, option: str, f
 
     def build() -> RedisBroker:
         broker = RedisBroker(server.url, graceful_timeout=0.1)
-        common: dict[str, Any] = {"group": "shop", "consumer": "leader", "max_records": 1}
+        common: dict[str, Any] = {"group": "billing", "consumer": "leader", "max_records": 1}
         claiming: dict[str, Any] = {**common, option: 500}
         broker.subscriber(stream=StreamSub("orders", **claiming))(handle)
         if option == "min_idle_time":
             broker.subscriber(stream=StreamSub("orders", **common))(handle)
         return broker
 
-    server.call("XGROUP", "CREATE", "orders", "shop", "0", "MKSTREAM")
     async with RedisBroker(server.url) as publisher:
         for order in range(30):
             await publisher.publish(order, stream="orders")
     elector = Elector(server.url, "consumer", ttl=TTL)
-    async with elector.running(service(build)):
-        await eventually(lambda: len(done) == 30 and not server.call("XPENDING", "orders", "shop")[0], PATIENCE)
+    create_group = load_block("consumers.md", "create_group", {"asyncio.run(main())": ""}).create_group
+    setup = {"await consumer.start()": "await create_group(redis); await consumer.start()"}
+    async with elector.running(service(build, setup, create_group=create_group, redis=redis)):
+        await eventually(lambda: len(done) == 30 and not server.call("XPENDING", "orders", "billing")[0], PATIENCE)
     assert interrupted == [5]
 
 
@@ -204,3 +205,36 @@ async def test_broker_that_is_built_in_each_term_receives_messages_after_a_faile
                 await publisher.publish(order, "orders")
         await eventually(lambda: ORDERS[-1] in done, PATIENCE)
     assert done == ORDERS
+
+
+async def test_leader_whose_ping_fails_gives_way(server: Server, proxy: Proxy) -> None:
+    from faststream.redis import RedisBroker
+
+    done: list[int] = []
+
+    async def handle(order: int) -> None:
+        done.append(order)
+
+    async def watch(term: Term, broker: RedisBroker) -> None:
+        async for _ in term.every(0.2):
+            if not await broker.ping(2):
+                raise ConnectionError
+
+    def work(url: str) -> Any:
+        def build() -> RedisBroker:
+            broker = RedisBroker(url, graceful_timeout=1)
+            broker.subscriber(list="orders")(handle)
+            return broker
+
+        setup = {"await consumer.start()": "await consumer.start(); term.start_soon(watch, term, consumer)"}
+        return service(build, setup, watch=watch)
+
+    async with Elector(server.url, "consumer", ttl=TTL).running(work(proxy.url)), RedisBroker(server.url) as publisher:
+        await publisher.publish(1, list="orders")
+        await eventually(lambda: done, PATIENCE)
+        async with Elector(server.url, "consumer", ttl=TTL).running(work(server.url)) as new:
+            proxy.refuse()
+            proxy.cut()
+            await eventually(lambda: new.is_leader, PATIENCE)
+            await publisher.publish(2, list="orders")
+            await eventually(lambda: done == [1, 2], PATIENCE)

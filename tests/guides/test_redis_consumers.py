@@ -20,13 +20,13 @@ ORDERS = [b"%d" % number for number in range(30)]
 HANDLER = """
     import os, time, redis
     with redis.Redis.from_url(os.environ["REDIS_URL"]) as client:
-        if order["number"] == "5" and client.set("stuck", 1, nx=True):
+        if order[b"number"] == b"5" and client.set("stuck", 1, nx=True):
             if os.environ["FAULT"] == "block":
                 time.sleep(term.remaining() + 0.1)
                 print("checking the expired term", flush=True)
                 term.check()
             await asyncio.Event().wait()
-        client.rpush("done", order["number"])
+        client.rpush("done", order[b"number"])
 """
 
 
@@ -122,6 +122,12 @@ async def test_trimmed_entry_is_logged_and_blocks_no_other(billing: Billing, ser
     assert server.call("XTRIM", "orders", "MAXLEN", len(ORDERS) - 1) == 1
     await billing.start().says(f"order {first.decode()} was trimmed")
     await billing.has_handled(ORDERS[1:])
+
+
+async def test_entry_that_is_not_text_reaches_the_handler(billing: Billing, server: Server) -> None:
+    server.call("XADD", "orders", "*", "number", b"\xff")
+    billing.start()
+    await billing.has_handled([b"\xff"])
 
 
 @pytest.mark.parametrize(("advice", "lost"), [(False, [b"5"]), (True, [])], ids=["BLPOP", "BLMOVE"])
