@@ -5,11 +5,13 @@ import time
 from collections.abc import Callable
 from contextlib import aclosing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from aioelect import FencedLock, StoreUnavailable
 from aioelect.stores import RedisStore
+from aioelect.stores._redis.client.pipeline import Pipeline
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, key, subscribed, take
 from support.servers import Server
@@ -51,6 +53,31 @@ async def test_commands_and_subscription_leave_a_server_that_refuses_writes(
             async with FencedLock(store, "a", ttl=LONG, wait=2 * TIMEOUT):
                 assert new.call("EXISTS", key("a"))
             await subscribed(new, "a")
+
+
+async def test_cost_of_a_burst_of_refusals_is_linear(own_server: Server) -> None:
+    count = 200
+    async with Proxy(own_server) as proxy, aclosing(RedisStore(proxy.client(db=1))) as store:
+        claim = await take(store, "a")
+        await store.renew(claim, timeout=TIMEOUT)
+        demote(own_server)
+        (connection,) = proxy.connections
+        later_refusals = proxy.reply(nth=2, connection=connection).hold()
+        first, *others = [asyncio.create_task(store.renew(claim, timeout=TIMEOUT)) for _ in range(count)]
+        await asyncio.wait([first])
+
+        # These requests wait for a new connection while the other refusals arrive.
+        handshake = proxy.request("SELECT", times=None).hold()
+        queued = [asyncio.create_task(store.renew(claim, timeout=TIMEOUT)) for _ in range(count)]
+        await handshake.reached(timeout=TIMEOUT)
+        original = Pipeline._dispatch  # noqa: SLF001 - otherwise, the cost shows only as a blocked event loop
+        with mock.patch.object(Pipeline, "_dispatch", autospec=True, side_effect=original) as dispatch:
+            later_refusals.release()
+            await asyncio.wait(others)
+        handshake.release()
+        errors = await asyncio.gather(first, *others, *queued, return_exceptions=True)
+    assert all(isinstance(error, StoreUnavailable) for error in errors)
+    assert dispatch.call_count < 10 * count
 
 
 async def test_lasting_refusal_causes_less_than_one_connection_per_second(own_server: Server) -> None:
