@@ -40,7 +40,7 @@ def warn_of_shutdown_timeout(context: LockContext) -> None:
     if context.kind in ("election", "partition"):
         message = (
             "%s: the work has not ended within shutdown_timeout (%g s), and may be cut off: end it when term.stopping "
-            "is true, or raise the timeout"
+            "is true, or increase the timeout"
         )
-        timeout = context.shutdown_timeout
-        log_throttled(context.traffic, "shutdown timeout", logging.WARNING, message, context.name, timeout)
+        topic = "shutdown timeout", context.kind  # many partitions must not suppress a leader's only warning
+        log_throttled(context.traffic, topic, logging.WARNING, message, context.name, context.shutdown_timeout)

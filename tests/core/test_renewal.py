@@ -159,3 +159,17 @@ async def test_retries_are_paced_and_logged_once(caplog: pytest.LogCaptureFixtur
         await term.renew()
     assert 60 <= sum(isinstance(event, instrumentation.RequestFailed) for event in events) <= 122
     assert len(caplog.records) == 1
+
+
+@virtual_time
+async def test_reply_that_is_outstanding_after_the_release_is_not_reported(caplog: pytest.LogCaptureFixture) -> None:
+    term = await Lease(faults := Faults(MemoryStore()), "a", ttl=60).acquire()
+    await asyncio.sleep(44)
+    faults.delay(0, 3)
+    renewing = asyncio.create_task(term.renew())
+    await asyncio.sleep(0.1)
+    faults.heal()
+    assert await term.release()
+    with pytest.raises(NotHeld):
+        await renewing
+    assert not caplog.records

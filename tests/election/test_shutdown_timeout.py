@@ -77,11 +77,13 @@ async def test_job_has_only_its_own_message(caplog: pytest.LogCaptureFixture) ->
 
 
 @virtual_time
-async def test_many_partitions_log_only_a_few_warnings(caplog: pytest.LogCaptureFixture) -> None:
-    async with Partitions(MemoryStore(), "a", count=50).running(forever) as partitions:
+async def test_warnings_of_partitions_are_throttled_apart_from_a_leaders(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryStore()
+    async with Elector(store, "b").running(forever), Partitions(store, "a", count=50).running(forever) as partitions:
         await asyncio.sleep(1)
         assert len(partitions.held) == 50
-    assert caplog.text.count(WARNING) == 3
+    assert caplog.text.count(WARNING) == 4
+    assert f"b: the work {WARNING}" in caplog.text
 
 
 @virtual_time
