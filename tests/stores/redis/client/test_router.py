@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from redis.asyncio import Connection
 
 from aioelect import FencedLock, StoreUnavailable
 from aioelect.stores import RedisStore
@@ -78,6 +79,21 @@ async def test_cost_of_a_burst_of_refusals_is_linear(own_server: Server) -> None
         errors = await asyncio.gather(first, *others, *queued, return_exceptions=True)
     assert all(isinstance(error, StoreUnavailable) for error in errors)
     assert dispatch.call_count < 10 * count
+
+
+async def test_connection_is_closed_after_its_last_refusal(own_server: Server) -> None:
+    demote(own_server)
+    async with Proxy(own_server) as proxy:
+        pipeline = Pipeline(lambda: Connection(host="127.0.0.1", port=proxy.port), {"readonly"}, lambda: None)
+        last_refusal = proxy.reply("SET", nth=2).hold()
+        first, last = (pipeline.send([("SET", "a", 1)], 600) for _ in range(2))
+        await first
+        await asyncio.sleep(0.1)  # lets the check after the first refusal pass
+        assert proxy.connections
+        last_refusal.release()
+        await last
+        await eventually(lambda: not proxy.connections, TIMEOUT)
+        await asyncio.gather(*pipeline.close(), return_exceptions=True)
 
 
 async def test_lasting_refusal_causes_less_than_one_connection_per_second(own_server: Server) -> None:
