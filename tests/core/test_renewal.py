@@ -170,6 +170,6 @@ async def test_reply_that_is_outstanding_after_the_release_is_not_reported(caplo
     await asyncio.sleep(0.1)
     faults.heal()
     assert await term.release()
-    with pytest.raises(NotHeld):
+    with pytest.raises(NotHeld, match="released"):
         await renewing
     assert not caplog.records
