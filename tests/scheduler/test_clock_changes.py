@@ -62,6 +62,7 @@ def due_by_walking(minutes: list[datetime], zone: ZoneInfo, matches: Matches, *,
     return due
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("zone", [ZoneInfo(name) for name in ZONES], ids=str)
 def test_cron_agrees_with_a_walk_through_the_minutes(zone: ZoneInfo) -> None:
     changes = clock_changes(zone)
