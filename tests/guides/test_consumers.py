@@ -218,7 +218,7 @@ async def test_leader_whose_ping_fails_gives_way(server: Server, proxy: Proxy) -
     async def watch(term: Term, broker: RedisBroker) -> None:
         async for _ in term.every(0.2):
             if not await broker.ping(2):
-                raise ConnectionError
+                raise ConnectionError("no ping")
 
     def work(url: str) -> Any:
         def build() -> RedisBroker:
@@ -229,12 +229,15 @@ async def test_leader_whose_ping_fails_gives_way(server: Server, proxy: Proxy) -
         setup = {"await consumer.start()": "await consumer.start(); term.start_soon(watch, term, consumer)"}
         return service(build, setup, watch=watch)
 
-    async with Elector(server.url, "consumer", ttl=TTL).running(work(proxy.url)), RedisBroker(server.url) as publisher:
+    # With run(), it has only one term. Started without a connection, FastStream would leave failed tasks behind.
+    old = asyncio.create_task(Elector(server.url, "consumer", ttl=TTL).run(work(proxy.url)))
+    async with RedisBroker(server.url) as publisher:
         await publisher.publish(1, list="orders")
         await eventually(lambda: done, PATIENCE)
-        async with Elector(server.url, "consumer", ttl=TTL).running(work(server.url)) as new:
+        async with Elector(server.url, "consumer", ttl=TTL).running(work(server.url)):
             proxy.refuse()
             proxy.cut()
-            await eventually(lambda: new.is_leader, PATIENCE)
+            with pytest.raises(ConnectionError, match="no ping"):
+                await asyncio.wait_for(old, PATIENCE)
             await publisher.publish(2, list="orders")
             await eventually(lambda: done == [1, 2], PATIENCE)
