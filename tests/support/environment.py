@@ -9,7 +9,8 @@ from fnmatch import fnmatchcase
 _PATTERNS = (
     # The package, the examples and the guides read these.
     *("AIOELECT_STORE", "DATABASE_URL", "LOCK_URL", "REDIS_URL", "SUPPLIER_URL", "TELEGRAM_URL", "BOT_TOKEN"),
-    *("COUNT", "DELAY", "EVERY", "HOST", "KILLS", "PORT", "RESTART", "SILENCE", "STEP", "TIMEOUT", "TTL", "UPSTREAM_PORT"),
+    *("COUNT", "DELAY", "EVERY", "HOST", "KILLS", "PORT", "RESTART", "SILENCE", "STEP", "TIMEOUT", "TTL"),
+    "UPSTREAM_PORT",
     # Drivers, servers and their tools read these.
     *("*_PROXY", "CONSUL_*", "ETCD*", "KUBE*", "MARIADB_*", "MYSQL_*", "PG*"),
     # Frameworks and monitoring libraries read these.
