@@ -83,6 +83,20 @@ class Postgres:
         """Stop the server immediately, as in a crash. The next start recovers from the write-ahead log."""
         self._end(signal.SIGQUIT)
 
+    def follow(self, primary: "Postgres") -> None:
+        """Replace the data with a copy of the primary's, and restart as its standby."""
+        self.stop()
+        data = self.folder / "data"
+        shutil.rmtree(data)
+        options = "--write-recovery-conf", "--checkpoint=fast", "--no-sync"
+        if self._run("pg_basebackup", "-d", primary.url, "-D", data, *options).wait(60):
+            raise ServerFailed(f"pg_basebackup failed:\n{self.log}")
+        self.start()
+
+    def promote(self) -> None:
+        """Turn this standby into a primary."""
+        assert execute(self.url, "SELECT pg_promote()") == [(True,)]
+
     def close(self) -> None:
         """Stop the server, and remove its folder."""
         self._end(signal.SIGQUIT)

@@ -1,7 +1,8 @@
 """The connections of one store in one event loop."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from weakref import WeakSet
 
@@ -40,6 +41,7 @@ _CONFIGURE_IF_DIRECT = """
         set_config('tcp_keepalives_interval', '10', false)
     WHERE pg_backend_pid() = {pid:d}
 """
+_SELECT_IF_WRITABLE = "SELECT WHERE NOT pg_catalog.current_setting('transaction_read_only')::pg_catalog.bool"
 
 
 class Database:
@@ -85,7 +87,7 @@ class Database:
         # Behind a pooler, prepared statements and settings would end up in the sessions of other clients.
         known_pooler = self.behind_pooler
         hosts = [{**host, "statement_cache_size": 0} for host in self._hosts] if known_pooler else self._hosts
-        connection = await _connect_to_any(hosts)
+        connection = await _connect_to_primary(hosts)
         self._connections.add(connection)
         try:
             async with asyncio.timeout(_SETUP_TIMEOUT):
@@ -139,8 +141,20 @@ class Database:
         )
 
 
+async def _connect_to_primary(hosts: Hosts) -> asyncpg.Connection:
+    """Connect to the host that accepts writes.
+
+    asyncpg checks the role that a host reports at login, but PgBouncer keeps reporting the role that it saw first. We
+    therefore ask the server itself before we choose between hosts, or refuse the only one.
+    """
+    if len(hosts) == 1:  # This saves a round trip, and lets asyncpg choose between the hosts in PGHOST.
+        with suppress(asyncpg.TargetServerAttributeNotMatched):
+            return await asyncpg.connect(**hosts[0])
+    return await _connect_to_any(hosts)
+
+
 async def _connect_to_any(hosts: Hosts) -> asyncpg.Connection:
-    """Return a connection to the first host that accepts one.
+    """Return a connection to the first host that confirms that it accepts writes.
 
     asyncpg tries hosts one after another, so it never gets past a frozen host. This function tries the next host when
     an attempt fails or is slow, and lets the earlier attempts continue.
@@ -151,7 +165,7 @@ async def _connect_to_any(hosts: Hosts) -> asyncpg.Connection:
     try:
         while untried or attempts:
             if untried:
-                attempts.add(spawn(asyncpg.connect(**untried.pop(0))))
+                attempts.add(spawn(_connect_if_writable(untried.pop(0))))
             patience = _NEXT_HOST_AFTER if untried else None
             done, _ = await asyncio.wait(attempts, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
@@ -166,6 +180,20 @@ async def _connect_to_any(hosts: Hosts) -> asyncpg.Connection:
             attempt.add_done_callback(_close_unused)
     # An error such as a wrong password says more than the fact that another host is down or a standby.
     raise min(errors, key=lambda error: isinstance(error, (OSError, asyncpg.TargetServerAttributeNotMatched)))
+
+
+async def _connect_if_writable(host: Mapping[str, object]) -> asyncpg.Connection:
+    connection = await asyncpg.connect(**{**host, "target_session_attrs": "any"})
+    try:
+        # Without parameters, execute() prepares no statement, which would stay behind in a pooler's session.
+        status = await connection.execute(_SELECT_IF_WRITABLE, timeout=_SETUP_TIMEOUT)
+    except BaseException:
+        connection.terminate()
+        raise
+    if status != "SELECT 1":
+        connection.terminate()
+        raise asyncpg.TargetServerAttributeNotMatched("the server is read-only")
+    return connection
 
 
 def _close_unused(attempt: asyncio.Task[asyncpg.Connection]) -> None:

@@ -14,6 +14,7 @@ from aioelect.fencing import PostgresGuard, PostgresSequence, fence_table_sql, f
 from aioelect.stores import AdvisoryStore, PostgresStore
 from support.pgbouncer import pgbouncer
 from support.postgres import Postgres, execute
+from support.servers import free_port
 from support.wait import eventually
 
 TIMEOUT = 30
@@ -30,7 +31,7 @@ def planted(make_postgres: Callable[..., Postgres]) -> str:
     """The URL of a database in which a trap hides each built-in function that our source code mentions."""
     url = make_postgres(version="postgresql-14").url
     package = Path(aioelect.__file__).parent
-    files = [*package.glob("stores/postgres/*.*"), *package.glob("fencing/**/*.py")]
+    files = [*package.glob("stores/_postgres/*.*"), *package.glob("fencing/**/*.py")]
     words = list({word for file in files for word in re.findall(r"\w+", file.read_text())})
     signatures = [signature for (signature,) in execute(url, BUILT_IN, words)]
     signatures += ["count(text) RETURNS bigint", "trap(numeric, int) RETURNS boolean"]
@@ -53,6 +54,11 @@ async def test_stores_run_no_planted_function(planted: str) -> None:
         await eventually(lambda: store.waiters("a", timeout=TIMEOUT), TIMEOUT)
         assert await store.names(timeout=TIMEOUT) == ["a"]
     await (await waiter).release()
+
+
+async def test_choice_between_hosts_runs_no_planted_function(planted: str) -> None:
+    url = planted.replace("@", f"@127.0.0.1:{free_port()},")
+    assert await PostgresStore(url).holder("a", timeout=TIMEOUT) is None
 
 
 async def test_guards_run_no_planted_function(planted: str) -> None:
