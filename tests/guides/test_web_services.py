@@ -49,10 +49,17 @@ async def test_short_route_answers_409_only_for_a_locked_order(server: Server) -
 
 
 @pytest.fixture
-async def accounts(server: Server, postgres: str) -> AsyncIterator[AsyncClient]:
+def edits() -> dict[str, str]:
+    """A reader's changes to accounts.py."""
+    return {}
+
+
+@pytest.fixture
+async def accounts(server: Server, postgres: str, edits: dict[str, str]) -> AsyncIterator[AsyncClient]:
     """A client of the route that spends credits. Account 1 has 30 credits, and the key "right"."""
     database = postgres.removeprefix("postgresql")
-    guide = load_block(PAGE, "spend", {URL: server.url, "://localhost/app": database, "name)]": "name, wait=40)]"})
+    replacements = {URL: server.url, "://localhost/app": database, "name)]": "name, wait=40)]"}
+    guide = load_block(PAGE, "spend", replacements | edits)
     async with guide.engine.begin() as connection:
         await connection.run_sync(guide.Base.metadata.create_all)
     execute(postgres, "INSERT INTO accounts VALUES (1, %s, 30)", sha256(b"right").hexdigest())
@@ -69,6 +76,18 @@ async def spend(client: AsyncClient, key: str, *, times: int) -> list[int]:
 async def test_concurrent_requests_each_spend_a_credit(accounts: AsyncClient, postgres: str) -> None:
     assert await spend(accounts, "right", times=10) == [200] * 10
     assert execute(postgres, "SELECT credits FROM accounts") == [(20,)]
+
+
+WITH_SCOPES = {
+    "import Depends,": "import Depends, Security,",
+    "Depends(authenticate)": "Security(authenticate, scopes=['spend'])",
+}
+
+
+@pytest.mark.parametrize("edits", [WITH_SCOPES])
+async def test_route_with_security_scopes_saves_its_changes(accounts: AsyncClient, postgres: str) -> None:
+    assert await spend(accounts, "right", times=5) == [200] * 5
+    assert execute(postgres, "SELECT credits FROM accounts") == [(25,)]
 
 
 async def test_more_requests_than_connections_do_not_starve_the_holder(accounts: AsyncClient) -> None:
