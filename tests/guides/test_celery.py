@@ -4,6 +4,7 @@ import gzip
 import os
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import psycopg
@@ -12,8 +13,10 @@ import pytest
 from aioelect import FencedLock
 from aioelect.fencing import fence_table_sql
 from support.commands import PATIENCE, Command, Shell
-from support.guides import GUIDES, read_block
-from support.postgres import execute
+from support.guides import GUIDES, read_block, replace_all
+from support.pgbouncer import via
+from support.postgres import Postgres, execute
+from support.proxy import Proxy
 from support.servers import Server
 from support.transcripts import read_outputs
 from support.wait import eventually
@@ -31,15 +34,20 @@ def start_worker(shell: Shell, folder: Path, code: str) -> Command:
     return shell.python("-m", "celery", "-A", "tasks", "worker", "--concurrency=4", "--loglevel=info")
 
 
-@pytest.fixture
-def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Command:
+def payments(server: Server, postgres: str) -> str:
+    """Return the printed program, with a shorter delay between retries."""
     replacements = {
         "redis://localhost": server.url,
         "://localhost/app": postgres.removeprefix("postgresql"),
         "default_retry_delay=5": "default_retry_delay=0.1",
     }
+    return read_block("blocking.md", "def pay(", replacements)
+
+
+@pytest.fixture
+def worker(shell: Shell, server: Server, postgres: str, tmp_path: Path) -> Command:
     execute(postgres, TABLES + fence_table_sql())
-    return start_worker(shell, tmp_path, read_block("blocking.md", "def pay(", replacements))
+    return start_worker(shell, tmp_path, payments(server, postgres))
 
 
 async def send(shell: Shell, code: str) -> None:
@@ -104,6 +112,99 @@ async def test_payment_is_retried_after_the_database_has_closed_its_connection(
         await wait_for_log(worker, "Retry in 0.1s: OperationalError", 1)
     await wait_for_log(worker, "succeeded", 1)
     assert execute(postgres, "SELECT paid FROM orders WHERE id = 7") == [(10,)]
+
+
+async def check_payments(postgres: str, count: int) -> None:
+    """Wait until order 7 has `count` payments of 10, and check the totals."""
+    await eventually(lambda: execute(postgres, "SELECT count(*) FROM payments") == [(count,)], PATIENCE)
+    assert execute(postgres, "SELECT * FROM orders ORDER BY id") == [(7, 10 * count), (8, 0)]
+
+
+async def test_payments_reach_the_new_primary_although_the_pool_has_connected_to_the_old_one(
+    shell: Shell, server: Server, make_postgres: Callable[..., Postgres], tmp_path: Path
+) -> None:
+    old, new = make_postgres(), make_postgres()
+    execute(new.url, TABLES + fence_table_sql())
+    old.follow(new)
+    async with Proxy(old, raw=True) as address:
+        worker = start_worker(shell, tmp_path, payments(server, via(old.url, address.port)))
+        await send(shell, "for number in range(20): pay.delay(7, number, 10)")
+        await eventually(lambda: address.accepted >= 4, PATIENCE)  # one for each of the worker's processes
+        await wait_for_log(worker, "ReadOnlySqlTransaction", 20)
+        address.upstream = new  # as with a change in DNS, the open connections stay
+        await check_payments(new.url, 20)
+
+
+async def test_payments_are_retried_while_the_database_is_read_only(
+    shell: Shell, server: Server, make_postgres: Callable[..., Postgres], tmp_path: Path
+) -> None:
+    def set_read_only(value: str) -> None:
+        execute(url, f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+        execute(url, "SELECT pg_reload_conf()")
+
+    url = make_postgres().url
+    execute(url, TABLES + fence_table_sql())
+    set_read_only("on")
+    worker = start_worker(shell, tmp_path, payments(server, url))
+    await send(shell, "for number in range(20): pay.delay(7, number, 10)")
+    await wait_for_log(worker, "ReadOnlySqlTransaction", 1)
+    set_read_only("off")
+    await check_payments(url, 20)
+
+
+CRASH_ONCE = """
+import os, pathlib, signal
+
+def crash_once():
+    if not os.path.exists("crashed"):
+        pathlib.Path("crashed").touch()
+        signal.raise_signal(signal.SIGKILL)
+"""
+
+
+@pytest.mark.parametrize("indent", [8, 4], ids=["before the commit", "after the commit"])
+async def test_payment_whose_process_is_killed_is_recorded_once(
+    shell: Shell, server: Server, postgres: str, tmp_path: Path, indent: int
+) -> None:
+    execute(postgres, TABLES + fence_table_sql())
+    code = replace_all(payments(server, postgres), {") as term": ", ttl=5) as term"})
+    worker = start_worker(shell, tmp_path, CRASH_ONCE + code + " " * indent + "crash_once()\n")
+    await send(shell, "pay.delay(7, 1, 10)")
+    await wait_for_log(worker, "SIGKILL", 1)
+    await wait_for_log(worker, "succeeded", 1)
+    await check_payments(postgres, 1)
+
+
+DIGESTS_TASK = """
+from celery import Celery
+
+app = Celery("tasks", broker=os.environ["REDIS_URL"])
+send_digests = app.task(acks_late=True, reject_on_worker_lost=True)(send_digests)
+
+def deliver(address):
+    if address == 5:
+        crash_once()
+    pathlib.Path(f"digest-{address}").touch()
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("options", "sent"), [("wait=0, ttl=600", 5), ("ttl=15", 20)], ids=["skips", "waits"])
+async def test_repetition_of_a_killed_task_finishes_only_if_it_waits_for_the_lock(
+    shell: Shell, server: Server, tmp_path: Path, options: str, sent: int
+) -> None:
+    replacements = {
+        "redis://localhost": server.url,
+        "wait=0": options,
+        '("ada@example.com", "bob@example.com")': "range(20)",
+        'print("sending a digest to", address)': "deliver(address)",
+        "\nsend_digests()": CRASH_ONCE + DIGESTS_TASK,
+    }
+    worker = start_worker(shell, tmp_path, read_block("blocking.md", "def send_digests(", replacements))
+    await send(shell, "send_digests.delay()")
+    await wait_for_log(worker, "SIGKILL", 1)
+    await wait_for_log(worker, "succeeded", 1)
+    assert len(list(tmp_path.glob("digest-*"))) == sent
 
 
 # It stands in for a dump that is still running when its task is stopped, unless the file "quick" exists.
