@@ -1,6 +1,7 @@
 """The reader in docs/guides/elections.md, on real connections."""
 
 import asyncio
+import errno
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
@@ -8,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from aioelect import Elector
+from aioelect import Elector, FencedLock
 from aioelect.testing import MemoryStore
 from support.commands import PATIENCE
 from support.guides import read_block
-from support.servers import free_port
+from support.proxy import Proxy, can_drop_packets
+from support.servers import Server, free_port
 from support.wait import eventually
 
 
@@ -69,3 +71,31 @@ async def test_reader_of_a_quiet_feed_does_not_delay_a_shutdown() -> None:
     elector = Elector(MemoryStore(), "feed", ttl=600, shutdown_timeout=600)
     async with asyncio.timeout(PATIENCE), reading(elector, b"only\n", received.append):
         await eventually(lambda: received, PATIENCE)
+
+
+# Redis stands in for the feed, and answers the PING with one line.
+WITH_KEEPALIVE = """
+    import socket
+    connection = writer.get_extra_info("socket")
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option in socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT:
+        connection.setsockopt(socket.IPPROTO_TCP, option, 1)
+    writer.write(b"PING\\r\\n")
+    with closing(writer):"""
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not can_drop_packets(), reason="needs a socket filter")
+async def test_timeout_of_the_socket_ends_the_term_and_costs_no_other_lock(server: Server) -> None:
+    received: list[bytes] = []
+    async with Proxy(server, raw=True) as feed, FencedLock(server.url, "other") as other:
+        edits = {'"feed.example.com", 4000': f"'127.0.0.1', {feed.port}", "\n    with closing(writer):": WITH_KEEPALIVE}
+        guide: dict[str, Any] = {"print": lambda _, line: received.append(line)}
+        exec(read_block("elections.md", "open_connection(", edits), guide)  # noqa: S102
+        leading = asyncio.create_task(Elector(server.url, "feed").run(guide["work"]))
+        await eventually(lambda: received, PATIENCE)
+        with feed.dropping_packets(), pytest.raises(TimeoutError) as caught:
+            await leading
+        assert caught.value.errno == errno.ETIMEDOUT
+        assert other.is_valid
+    assert received == [b"+PONG\r\n"]
