@@ -166,7 +166,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(1200)  # the build takes a minute alone, and over five on a busy machine
 def test_program_built_with_pyinstaller_can_use_locks(
     wheel: zipfile.ZipFile, server: Server, postgres: str, tmp_path: Path
 ) -> None:

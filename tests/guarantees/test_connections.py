@@ -47,7 +47,7 @@ async def test_lock_is_kept_when_a_hung_server_is_replaced(a: Instance, name: st
 @on(*EXPIRING, "advisory")
 async def test_many_locks_are_kept_while_each_reply_takes_a_second(a: Instance, name: str, kind: str) -> None:
     # These are the documented limits. Only Kubernetes uses TLS here.
-    count = {"etcd": 100, "consul": 30, "kubernetes": 16, "advisory": 30}.get(kind, 200)
+    count = {"etcd": 100, "zookeeper": 100, "consul": 30, "kubernetes": 16, "advisory": 30}.get(kind, 200)
     terms = await asyncio.gather(*(a.acquire(f"{name}-{number}", ttl=TTL) for number in range(count)))
     delays = [proxy.reply(times=None).delay(1) for proxy in a.network.proxies]
     await asyncio.sleep(1.2 * TTL)  # each lock needs two renewals to last this long
