@@ -140,7 +140,7 @@ async def test_leader_has_one_consumer_after_its_store_has_restarted_empty(
 @pytest.mark.parametrize(
     ("server_version", "option"), [("redis-8.8", "claim_min_idle_time"), ("redis-6.2", "min_idle_time")]
 )
-@pytest.mark.parametrize("fault", ["is cancelled", "raises LeaseLost"])
+@pytest.mark.parametrize("fault", ["is cancelled", "raises LeaseLost", "hangs until its timeout"])
 async def test_stream_subscriber_loses_no_message(server: Server, redis: Redis, option: str, fault: str) -> None:
     from faststream.redis import RedisBroker, StreamSub
 
@@ -150,6 +150,9 @@ async def test_stream_subscriber_loses_no_message(server: Server, redis: Redis, 
     async def handle(order: int) -> None:
         if order == 5 and not interrupted:
             interrupted.append(order)
+            if fault == "hangs until its timeout":
+                async with asyncio.timeout(0.2):
+                    await asyncio.Event().wait()
             (await elector.wait_elected()).resign()
             if fault == "raises LeaseLost":
                 raise LeaseLost("the lock is lost", name="consumer", reason="taken", token=1)
