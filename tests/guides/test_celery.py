@@ -16,7 +16,7 @@ from support.commands import PATIENCE, Command, Shell
 from support.guides import GUIDES, read_block, replace_all
 from support.pgbouncer import via
 from support.postgres import Postgres, execute
-from support.proxy import Proxy
+from support.proxy import Proxy, can_drop_packets
 from support.servers import Server
 from support.transcripts import read_outputs
 from support.wait import eventually
@@ -133,6 +133,22 @@ async def test_payments_reach_the_new_primary_although_the_pool_has_connected_to
         await wait_for_log(worker, "ReadOnlySqlTransaction", 20)
         address.upstream = new  # as with a change in DNS, the open connections stay
         await check_payments(new.url, 20)
+
+
+@pytest.mark.skipif(not can_drop_packets(), reason="needs a socket filter")
+async def test_payment_is_retried_if_the_database_vanishes_during_its_query(
+    shell: Shell, server: Server, shared_postgres: Postgres, postgres: str, tmp_path: Path
+) -> None:
+    execute(postgres, TABLES + fence_table_sql())
+    async with Proxy(shared_postgres, raw=True) as network:
+        query = network.request(lambda command: b"INSERT INTO payments" in command.args[0]).drop()
+        worker = start_worker(shell, tmp_path, payments(server, via(postgres, network.port)))
+        await send(shell, "pay.delay(7, 1, 10)")
+        await eventually(lambda: query.hits, PATIENCE)
+        with network.dropping_packets():
+            await wait_for_log(worker, "Retry in", 1)
+            network.cut()
+        await check_payments(postgres, 1)
 
 
 async def test_payments_are_retried_while_the_database_is_read_only(

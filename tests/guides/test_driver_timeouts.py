@@ -2,7 +2,7 @@
 
 import asyncio
 import traceback
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
 from types import ModuleType
 
@@ -16,6 +16,7 @@ from sqlalchemy.orm import sessionmaker
 from aioelect import FencedLock, blocking
 from aioelect.fencing import fence_table_sql
 from support.guides import read_block
+from support.pgbouncer import via
 from support.postgres import Postgres, execute
 from support.proxy import Proxy, can_drop_packets
 from support.servers import Server
@@ -115,3 +116,17 @@ async def assert_times_out(query: asyncio.Task[None], server: Server) -> None:
     # If asyncpg has closed the connection by the time of the rollback, that raises another error on top of the timeout.
     assert "TimeoutError" in "".join(traceback.format_exception(query.exception()))
     assert await FencedLock(server.url, "stock").holder() is None
+
+
+async def test_pool_of_asyncpg_does_not_stay_on_the_old_primary(make_postgres: Callable[..., Postgres]) -> None:
+    old, new = make_postgres(), make_postgres()
+    old.follow(new)
+    async with (
+        Proxy(old, raw=True) as address,
+        asyncpg.create_pool(via(old.url, address.port), min_size=0, target_session_attrs="read-write") as pool,
+    ):
+        with pytest.raises(asyncpg.TargetServerAttributeNotMatched):
+            await pool.execute("CREATE TABLE stock AS SELECT 5")
+        address.upstream = new
+        await pool.execute("CREATE TABLE stock AS SELECT 5")
+    assert execute(new.url, "TABLE stock") == [(5,)]
