@@ -58,7 +58,7 @@ class PostgresStore(LockRows):
 
     Args:
         dsn: a URL such as "postgresql://user@host/database", with the options of libpq or SQLAlchemy. If the URL lists
-            several hosts, the store uses the host that accepts writes.
+            several hosts, the store uses the host that accepts writes. Asking costs each new connection a round trip.
         prefix: the name of the schema that contains the tables. Stores that use the same database and prefix share
             their locks.
         max_connections: the most connections per event loop, apart from a temporary spare for a silent one. One sends
