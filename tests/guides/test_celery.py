@@ -14,7 +14,7 @@ from aioelect import FencedLock
 from aioelect.fencing import fence_table_sql
 from support.commands import PATIENCE, Command, Shell
 from support.guides import GUIDES, read_block, replace_all
-from support.pgbouncer import via
+from support.pgbouncer import pgbouncer, via
 from support.postgres import Postgres, execute
 from support.proxy import Proxy, can_drop_packets
 from support.servers import Server
@@ -166,6 +166,16 @@ async def test_payments_are_retried_while_the_database_is_read_only(
     await wait_for_log(worker, "ReadOnlySqlTransaction", 1)
     set_read_only("off")
     await check_payments(url, 20)
+
+
+async def test_payments_are_recorded_through_pgbouncer(
+    shell: Shell, server: Server, postgres: str, tmp_path: Path
+) -> None:
+    execute(postgres, TABLES + fence_table_sql())
+    with pgbouncer(postgres, sessions=1) as url:
+        start_worker(shell, tmp_path, payments(server, url))
+        await send(shell, "for number in range(60): pay.delay(7, number, 10)")  # psycopg prepares only repeated queries
+        await check_payments(postgres, 60)
 
 
 CRASH_ONCE = """
