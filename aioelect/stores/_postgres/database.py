@@ -41,7 +41,12 @@ _CONFIGURE_IF_DIRECT = """
         set_config('tcp_keepalives_interval', '10', false)
     WHERE pg_backend_pid() = {pid:d}
 """
-_SELECT_IF_WRITABLE = "SELECT WHERE NOT pg_catalog.current_setting('transaction_read_only')::pg_catalog.bool"
+# A standby rejects every query at SERIALIZABLE, which may be the role's default. The two statements form one implicit
+# transaction, so the level doesn't stay behind in a pooler's session.
+_SELECT_IF_WRITABLE = """
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    SELECT WHERE NOT pg_catalog.current_setting('transaction_read_only')::pg_catalog.bool
+"""
 
 
 class Database:

@@ -8,13 +8,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from aioelect import FencedLock, StoreUnavailable
+from aioelect.instrumentation import Event, RequestFailed
 from aioelect.stores import AdvisoryStore, PostgresStore
 from aioelect.stores.abc import Granted, Held, Store
 from support.claims import new_claim
 from support.pgbouncer import pgbouncer, via
 from support.postgres import Postgres, execute, sessions
 from support.proxy import Proxy
-from support.wait import eventually
+from support.wait import eventually, eventually_sync
 
 TIMEOUT = 30
 
@@ -33,10 +34,18 @@ def standby(make_postgres: Callable[..., Postgres], primary: Postgres) -> Postgr
     return server
 
 
-def joined(*urls: str) -> str:
+@pytest.fixture
+def serializable_role(primary: Postgres, standby: Postgres) -> str:
+    """The name of a role whose default isolation level is one that standbys don't support."""
+    execute(primary.url, "CREATE USER app SUPERUSER; ALTER USER app SET default_transaction_isolation = serializable")
+    eventually_sync(lambda: execute(standby.url, "SELECT 1 FROM pg_roles WHERE rolname = 'app'"), TIMEOUT)
+    return "app"
+
+
+def joined(*urls: str, user: str = "postgres") -> str:
     """Return a URL that lists the hosts of the given URLs."""
     hosts = ",".join(f"127.0.0.1:{urlsplit(url).port}" for url in urls)
-    return f"postgresql://postgres@{hosts}/postgres"
+    return f"postgresql://{user}@{hosts}/postgres"
 
 
 async def test_standby_behind_pgbouncer_grants_locks_only_after_its_promotion(standby: Postgres) -> None:
@@ -114,3 +123,44 @@ async def test_host_that_falls_silent_after_the_login_is_skipped_and_closed(prim
         assert await reading is None
         await eventually(lambda: not silent.connections, TIMEOUT)
         assert healthy.connections
+
+
+@pytest.mark.parametrize("recovery", ["promotion", "restart"])
+async def test_callers_with_a_serializable_role_wait_for_a_primary(
+    primary: Postgres, standby: Postgres, serializable_role: str, recovery: str
+) -> None:
+    async def use_lock(name: str) -> bool:
+        async with FencedLock(store, name, ttl=300, wait=TIMEOUT, listeners=[events.append]) as term:
+            return term.is_valid
+
+    events: list[Event] = []
+    store = PostgresStore(joined(primary.url, standby.url, user=serializable_role))
+    primary.stop()
+    async with asyncio.TaskGroup() as group:
+        callers = [group.create_task(use_lock(f"order:{number}")) for number in range(10)]
+        await eventually(lambda: any(isinstance(event, RequestFailed) for event in events), TIMEOUT)
+        if recovery == "promotion":
+            standby.promote()
+        else:
+            primary.start()
+    assert all(caller.result() for caller in callers)
+
+
+@both_stores
+async def test_standby_is_unavailable_to_a_serializable_role(
+    standby: Postgres, serializable_role: str, store_class: Callable[[str], Store]
+) -> None:
+    store = store_class(joined(standby.url, user=serializable_role))
+    with pytest.raises(StoreUnavailable, match="PostgreSQL is read-only"):
+        await store.acquire(new_claim(), queue=False, timeout=TIMEOUT)
+
+
+async def test_choosing_a_host_keeps_the_isolation_level_of_a_pooled_session(
+    primary: Postgres, standby: Postgres, serializable_role: str
+) -> None:
+    query = "SELECT pg_backend_pid(), current_setting('transaction_isolation')"
+    with pgbouncer(joined(primary.url, user=serializable_role), 1) as pooled:
+        [(session, _)] = execute(pooled, query)
+        store = PostgresStore(joined(pooled, standby.url, user=serializable_role))
+        assert await store.holder("a", timeout=TIMEOUT) is None
+        assert execute(pooled, query) == [(session, "serializable")]
