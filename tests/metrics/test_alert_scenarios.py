@@ -224,6 +224,26 @@ async def test_rolling_deploy_does_not_turn_rare_exceptions_into_failing_work(ke
     fleet.check({has_failures: ["{}"], alerts("WorkFailing"): []})
 
 
+@virtual_time
+async def test_failed_scrape_does_not_turn_rare_exceptions_into_failing_work() -> None:
+    async def consume(part: Partition) -> None:
+        await asyncio.sleep(MINUTE + 10 * part.number)
+        if part.number in yet_to_fail:
+            yet_to_fail.remove(part.number)
+            raise ConnectionResetError
+        await forever()
+
+    yet_to_fail = set(range(24))
+    async with Fleet(partitions=32) as fleet:
+        await fleet.start("a", consume=consume)
+        await fleet.start("b", consume=consume)
+        await asyncio.sleep(9 * MINUTE)
+        assert fleet.consumer_failures() == 24  # fewer than the group's partitions, but more than one instance's
+    del fleet.scrapes[-4]["a"]
+    del fleet.scrapes[-2]["b"]
+    fleet.check({alerts("WorkFailing"): []})
+
+
 @pytest.mark.parametrize("fails_after", [0, 30])
 @pytest.mark.parametrize("instances", [1, 3])
 @virtual_time
