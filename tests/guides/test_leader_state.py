@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 
 import pytest
 from fastapi import FastAPI, HTTPException
@@ -17,6 +18,13 @@ from support.commands import PATIENCE
 from support.wait import eventually
 
 
+@dataclass
+class State:
+    term: Term | None
+    prices: dict[str, int]
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
 class Shop:
     """An instance that keeps the price list in memory while it leads. The test decides when it loads the list."""
 
@@ -25,8 +33,7 @@ class Shop:
         self._guard = RedisGuard(redis)
         self._compares_terms = compares_terms
         self._may_load = asyncio.Semaphore(0)
-        self._prices: dict[str, int] = {}
-        self._loaded_in: Term | None = None
+        self._state = State(None, {})
 
     @asynccontextmanager
     async def leading(self) -> AsyncIterator[AsyncClient]:
@@ -38,21 +45,24 @@ class Shop:
 
     async def finish_loading(self) -> None:
         self._may_load.release()
-        await eventually(lambda: self._loaded_in == self.elector.term, PATIENCE)
+        await eventually(lambda: self._state.term == self.elector.term, PATIENCE)
 
     async def _work(self, term: Term) -> None:
         await self._may_load.acquire()
-        self._prices = json.loads(await self._guard.get(term, "prices") or "{}")
-        self._loaded_in = term
+        saved = await self._guard.get(term, "prices")
+        self._state = State(term, json.loads(saved or "{}"))
         await asyncio.Event().wait()
 
     async def _set_price(self, article: str, cents: int) -> None:
         term = self.elector.term
         assert term
-        if self._compares_terms and term != self._loaded_in:
+        state = self._state
+        if self._compares_terms and term != state.term:
             raise HTTPException(503, "the prices are being loaded")
-        self._prices[article] = cents
-        await self._guard.set(term, "prices", json.dumps(self._prices))
+        async with state.lock:
+            prices = {**state.prices, article: cents}
+            await self._guard.set(term, "prices", json.dumps(prices))
+            state.prices = prices
 
 
 async def hand_over_and_back(redis: Redis, *, compares_terms: bool) -> dict[str, int]:
@@ -89,6 +99,15 @@ async def test_route_that_only_checks_for_a_term_loses_confirmed_prices(redis: R
     confirmed = await hand_over_and_back(redis, compares_terms=False)
     saved = await saved_prices(redis)
     assert confirmed.keys() - saved.keys() == {"early-1", "late-1"}
+
+
+async def test_concurrent_requests_keep_each_others_prices(redis: Redis) -> None:
+    prices = {f"tea-{number}": 350 for number in range(20)}
+    shop = Shop(redis)
+    async with shop.leading() as client:
+        await shop.finish_loading()
+        await asyncio.gather(*(client.put(f"/prices/{article}?cents=350") for article in prices))
+    assert await saved_prices(redis) == prices
 
 
 async def test_previous_leader_cannot_save_a_price_that_its_successor_has_not_loaded(redis: Redis) -> None:
