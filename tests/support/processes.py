@@ -38,6 +38,8 @@ from support.wait import eventually, eventually_sync
 
 # A prefix for commands that only compute, so that they don't delay the tests that run beside them in real time.
 LOW_PRIORITY = "nice", "-n", "10"
+# Beside the other tests, such a command may get only 5% of a core, so a minute of computing can take twenty.
+LOW_PRIORITY_TIMEOUT = 1800
 
 # setpriv exists only on Linux. A preexec_fn is not used because Python 3.12+ warns about it in threaded programs.
 _TIE = ("setpriv", "--pdeathsig", "KILL", "--") if shutil.which("setpriv") else ()
