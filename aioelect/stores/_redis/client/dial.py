@@ -1,6 +1,7 @@
-"""Opens a TCP connection without the event loop's default executor.
+"""Opens a TCP connection without the threads in which the event loop looks up host names.
 
-asyncio looks up host names in that executor. If the application's own threads fill it, we couldn't reconnect.
+asyncio uses its default executor for that, and uvloop runs only two lookups at a time. If the application kept those
+threads busy, we couldn't reconnect. During a DNS outage, our own retries would delay the application's lookups.
 """
 
 import asyncio
@@ -29,8 +30,9 @@ async def dial(protocol: asyncio.BaseProtocol, host: str, port: int, tls: ssl.SS
 
 
 async def _addresses(host: str, port: int) -> list[str]:
-    if type(asyncio.get_running_loop()).getaddrinfo is not asyncio.BaseEventLoop.getaddrinfo:
-        return [host]  # this loop has its own resolver, as uvloop does
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, asyncio.BaseEventLoop) and type(loop).getaddrinfo is not asyncio.BaseEventLoop.getaddrinfo:
+        return [host]  # this subclass of asyncio's loop has its own resolver
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
     return await call_in_new_thread(partial(_look_up, host, port))

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -193,3 +193,57 @@ async def test_next_address_of_a_host_is_tried(server: Server, monkeypatch: pyte
     found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, server.port)) for host in ("224.0.0.1", "127.0.0.1")]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     await cycle(RedisStore(Redis(host="redis.example", port=server.port)), "a")
+
+
+@pytest.fixture(params=[asyncio.SelectorEventLoop, uvloop.Loop], ids=["asyncio", "uvloop"])
+def runner(request: pytest.FixtureRequest) -> Iterator[asyncio.Runner]:
+    with asyncio.Runner(loop_factory=request.param) as runner:
+        yield runner
+
+
+def test_lookups_that_hang_do_not_delay_those_of_the_application(
+    runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Uvloop's resolver ignores this patch, so the test also fails if the lookups are left to that resolver."""
+    hanging: set[str] = set()
+    outage_ends = threading.Event()
+    getaddrinfo = socket.getaddrinfo
+
+    def look_up(host: str, *args: Any, **options: Any) -> Any:
+        if not host.endswith(".invalid"):
+            return getaddrinfo(host, *args, **options)
+        hanging.add(host)
+        outage_ends.wait()
+        raise socket.gaierror
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(2))  # the same limit as uvloop's
+        locks = [FencedLock(Redis(host=f"redis-{number}.invalid"), "a") for number in range(3)]
+        attempts = asyncio.gather(*(lock.try_acquire() for lock in locks), return_exceptions=True)
+        try:
+            await eventually(lambda: len(hanging) == len(locks), TIMEOUT)
+            assert await asyncio.wait_for(loop.getaddrinfo("localhost", 80), TIMEOUT)
+        finally:
+            outage_ends.set()
+        assert all(isinstance(outcome, StoreUnavailable) for outcome in await attempts)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    runner.run(main())
+
+
+def test_certificate_must_match_the_host_name_and_not_its_address(
+    runner: asyncio.Runner, server: Server, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with Proxy(server, tls=certificates.server) as proxy:
+            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", proxy.port))]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+            query = f"ssl_ca_certs={certificates.ca_file}"  # the certificate is for 127.0.0.1 and localhost
+            with pytest.raises(StoreRejected, match="certificate"):
+                await FencedLock(f"rediss://redis.invalid:{proxy.port}?{query}", "a").try_acquire()
+            async with FencedLock(url := f"rediss://localhost:{proxy.port}?{query}", "a"):
+                pass
+            await aclose(url)
+
+    runner.run(main())
