@@ -6,6 +6,8 @@ import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from functools import partial
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -91,12 +93,16 @@ async def test_second_instance_takes_over_the_port(shell: Shell) -> None:
 
 async def test_server_is_closed_if_the_term_ends_before_the_yield(monkeypatch: pytest.MonkeyPatch) -> None:
     async def start_and_hang(server: asyncio.Server) -> None:
-        await start_serving(server)
+        await server.start_serving()
         servers.append(server)
         await forever()
 
-    servers, start_serving = list[asyncio.Server](), asyncio.Server.start_serving
-    monkeypatch.setattr(asyncio.Server, "start_serving", start_and_hang)
+    async def create_server(*args: Any, **options: Any) -> Mock:
+        server = await start_server(*args, **options)
+        return Mock(wraps=server, start_serving=partial(start_and_hang, server))
+
+    servers, start_server = list[asyncio.Server](), asyncio.start_server
+    monkeypatch.setattr(asyncio, "start_server", create_server)
     async with Elector(MemoryStore(), "server", shutdown_timeout=0).running(partial(serve, 0)):
         (server,) = await eventually(lambda: servers, PATIENCE)
         assert server.is_serving()

@@ -3,14 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from selectors import DefaultSelector
-from unittest.mock import patch
 
 import pytest
 
 from aioelect import Elector, FencedLock, Lease, ReadWriteLock, Semaphore, StoreUnavailable
 from aioelect.stores import AdvisoryStore, PostgresStore
 from aioelect.stores.abc import Claim, Store
+from support.counting import count_iterations
 from support.pgbouncer import via
 from support.postgres import Postgres, execute, hanging, sessions
 from support.proxy import Proxy
@@ -119,13 +118,9 @@ async def test_silent_connection_gets_a_spare_after_a_slow_reply(url: str, proxy
     await patient
 
 
-async def test_uncontended_lock_takes_ten_iterations_of_the_event_loop(postgres: str) -> None:
-    lock = FencedLock(PostgresStore(postgres), "a", ttl=LONG)
-    async with lock as term:
-        await renew_once(term)
-    with patch.object(DefaultSelector, "select", autospec=True, side_effect=DefaultSelector.select) as select:
-        await hold(lock, times=50)
-    assert 0 < select.call_count / 50 < 12  # `hold()` adds one
+def test_uncontended_lock_takes_ten_iterations_of_the_event_loop(postgres: str) -> None:
+    store = PostgresStore(postgres)
+    assert 0 < count_iterations(lambda: FencedLock(store, "a", ttl=LONG)) <= 10
 
 
 async def test_thousand_locks_can_be_acquired_and_released_concurrently(postgres: str) -> None:
