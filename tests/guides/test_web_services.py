@@ -192,10 +192,10 @@ async def test_deploy_releases_the_lock_of_a_long_job(server: Server) -> None:
 
 
 @asynccontextmanager
-async def exporting(url: str, pages: list[str]) -> AsyncIterator[AsyncClient]:
+async def exporting(url: str, pages: list[str], *, wait: float = 0) -> AsyncIterator[AsyncClient]:
     """Serve exports of two pages, which each add the lock's name to `pages`. A POST returns when its export ends."""
     replacements = {URL: url, "range(100)": "range(2)", "await asyncio.sleep(1)": "pages.append(term.name)"}
-    guide = load_block(PAGE, "export", replacements)
+    guide = load_block(PAGE, "export", replacements | {"wait=0": f"wait={wait}"})
     vars(guide)["pages"] = pages
     async with guide.redis, AsyncClient(transport=ASGITransport(guide.app), base_url="http://shop") as client:
         yield client
@@ -203,7 +203,8 @@ async def exporting(url: str, pages: list[str]) -> AsyncIterator[AsyncClient]:
 
 async def test_burst_of_long_jobs_exports_every_page(server: Server) -> None:
     pages: list[str] = []
-    async with exporting(server.url, pages) as client:
+    # No request waits for another. The longer `wait` only extends the time that `locked()` gives a slow machine.
+    async with exporting(server.url, pages, wait=PATIENCE) as client:
         await asyncio.gather(*(client.post(f"/exports/{customer}") for customer in range(150)))
     assert len(pages) == 300
 

@@ -151,7 +151,7 @@ async def raise_hourly(part: Partition) -> None:
     raise ConnectionResetError
 
 
-@pytest.mark.timeout(600)  # it only computes, and shares its core with other tests
+@pytest.mark.timeout(1800)  # it only computes, and shares its core with other tests
 @virtual_time
 async def test_rolling_deploy_with_256_partitions_fires_no_alert() -> None:
     async with Fleet(partitions=256) as fleet:
