@@ -98,6 +98,14 @@ async def test_scheduler_is_listed_while_it_has_jobs_in_the_store() -> None:
     assert await list_schedulers(shop.store) == []
 
 
+async def test_scheduler_is_listed_only_under_its_prefix(redis: Redis) -> None:
+    scheduler = Scheduler(redis, "billing", prefix="shop")
+    scheduler.add(forever, 3e8)
+    async with scheduler.running():
+        assert await eventually(lambda: list_schedulers(redis, prefix="shop"), 30) == ["billing"]
+    assert await list_schedulers(redis, prefix="blog") == []
+
+
 @from_midnight
 async def test_run_requests_that_are_still_pending_are_merged() -> None:
     shop = Shop(lambda _: asyncio.sleep(10))

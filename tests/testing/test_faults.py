@@ -19,6 +19,11 @@ def test_request_limit_of_the_wrapped_store_is_kept() -> None:
     assert faults.max_in_flight == 4
 
 
+async def test_prefix_applies_to_the_url(name: str) -> None:
+    async with Lease(Faults("memory://", prefix="shop"), name):
+        assert await Lease("memory://", name, prefix="shop").holder()
+
+
 def test_no_request_limit_is_added() -> None:
     assert not isinstance(Faults(MemoryStore()), ConcurrencyLimitedStore)
 
