@@ -25,7 +25,7 @@ import uvicorn
 from fastapi import FastAPI, HTTPException, Request, Response
 from redis.asyncio import BlockingConnectionPool, Redis, RedisError
 
-from aioelect import Elector, StaleToken, StoreError, Term
+from aioelect import Elector, NotHeld, StoreError, Term
 from aioelect.fencing import RedisGuard
 
 REDIS_URL = os.environ.get("REDIS_URL", "redis://localhost")
@@ -106,7 +106,7 @@ def make_app(store_url: str, own_url: str) -> FastAPI:
         # A route is not cancelled when the term ends. The guard keeps it from overwriting the next leader's data.
         try:
             await guard.set(term, f"example:price:{article}", cents)
-        except StaleToken:
+        except NotHeld:  # this includes StaleToken
             raise HTTPException(503, "this instance is no longer the leader") from None
         except RedisError:
             raise HTTPException(503, "Redis has not confirmed the write") from None

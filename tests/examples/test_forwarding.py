@@ -13,7 +13,7 @@ from fastapi.responses import JSONResponse
 from httpx import AsyncClient
 from redis.asyncio import Redis
 
-from aioelect import Elector
+from aioelect import Elector, NotHeld
 from aioelect.fencing import RedisGuard
 from examples.forwarding import make_app
 from support.asgi import serving
@@ -107,6 +107,16 @@ async def test_route_of_a_replaced_leader_does_not_overwrite_newer_data(server: 
         await RedisGuard(redis).set(current.token + 1, "example:price:tea", 400)  # the next leader's write
         assert await refusal(leader) == "this instance is no longer the leader"
     assert await redis.get("example:price:tea") == b"400"
+
+
+async def test_guard_that_notices_the_end_of_the_term_results_in_503(server: Server) -> None:
+    async def stores_a_price() -> bool:
+        return (await leader.put(TEA)).is_success
+
+    async with instance(server.url) as leader:
+        await eventually(stores_a_price, PATIENCE)
+        with patch.object(RedisGuard, "set", side_effect=NotHeld("the term has ended")):  # as `PostgresGuard` does
+            assert await refusal(leader) == "this instance is no longer the leader"
 
 
 async def test_restarted_leader_does_not_keep_forwarding_to_itself(server: Server) -> None:
