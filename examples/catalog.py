@@ -61,7 +61,7 @@ async def list_prices(term: Annotated[Term, locked(redis, "catalog", shared=True
 
 
 async def import_prices(price: int) -> None:
-    """Rewrite all prices. The guard rejects the writes of an import that has lost its lock to a newer one."""
+    """Rewrite all prices. The guard keeps an import that has lost its lock from overwriting newer prices."""
     guard = RedisGuard(redis)
     async with redis, ReadWriteLock(redis, "catalog", ttl=TTL).write() as term, asyncio.timeout(TIMEOUT):
         await guard.set(term, "catalog:state", "incomplete")  # the lock doesn't undo the writes of a failed import
