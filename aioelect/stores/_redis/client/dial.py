@@ -8,6 +8,7 @@ import asyncio
 import ipaddress
 import socket
 import ssl
+import sys
 from contextlib import suppress
 from functools import partial
 
@@ -30,12 +31,19 @@ async def dial(protocol: asyncio.BaseProtocol, host: str, port: int, tls: ssl.SS
 
 
 async def _addresses(host: str, port: int) -> list[str]:
-    loop = asyncio.get_running_loop()
-    if isinstance(loop, asyncio.BaseEventLoop) and type(loop).getaddrinfo is not asyncio.BaseEventLoop.getaddrinfo:
-        return [host]  # this subclass of asyncio's loop has its own resolver
+    if _must_use_resolver_of(asyncio.get_running_loop()):
+        return [host]
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
     return await call_in_new_thread(partial(_look_up, host, port))
+
+
+def _must_use_resolver_of(loop: asyncio.AbstractEventLoop) -> bool:
+    if isinstance(loop, asyncio.BaseEventLoop):
+        return type(loop).getaddrinfo is not asyncio.BaseEventLoop.getaddrinfo  # a subclass has replaced the resolver
+    # gevent's threads and lookups would hang, because uvloop never lets other greenlets run.
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and any(map(monkey.is_module_patched, ("queue", "socket", "threading"))))
 
 
 def _look_up(host: str, port: int) -> list[str]:

@@ -15,6 +15,7 @@ from redis.asyncio import Connection, Redis
 from aioelect import FencedLock, StoreRejected, StoreUnavailable, aclose
 from aioelect.stores import RedisStore
 from support.counting import count_iterations
+from support.processes import Child
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, Provider, cycle, hand_over, key, take
 from support.servers import Server
@@ -230,6 +231,23 @@ def test_lookups_that_hang_do_not_delay_those_of_the_application(
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     runner.run(main())
+
+
+@pytest.mark.parametrize("options", ["", "thread=False, select=False", "thread=False, socket=False"])
+async def test_host_name_is_looked_up_on_uvloop_after_gevent_has_patched(server: Server, options: str) -> None:
+    """Importing grequests applies the second set of patches."""
+    script = f"""
+        from gevent import monkey; monkey.patch_all({options})
+        import aioelect, uvloop
+
+        async def main():
+            async with aioelect.FencedLock("redis://localhost:{server.port}", "a", wait=20):
+                pass
+
+        uvloop.run(main())
+    """
+    with Child(script) as child:
+        assert await child.exited(50) == 0, child.stderr
 
 
 def test_certificate_must_match_the_host_name_and_not_its_address(
