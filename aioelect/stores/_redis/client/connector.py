@@ -8,9 +8,11 @@ import weakref
 from typing import Any, cast
 
 from redis.asyncio import Connection, ConnectionPool, RedisCluster, SentinelConnectionPool, SSLConnection
-from redis.asyncio.connection import AbstractConnection
+from redis.asyncio.connection import AbstractConnection, RedisSSLContext
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+
+from aioelect._util import clock
 
 Address = tuple[str, int]
 
@@ -32,6 +34,7 @@ _NOT_COPIED = (
     "retry",
 )
 _CREDENTIALS = "username", "password", "credential_provider"
+_TLS_LIFETIME = 1.0  # a TLS context is reused only for this many seconds, so that renewed certificates are read
 
 # These are redis-py 8's defaults. They stop firewalls from dropping an idle connection, and detect a dead one.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
@@ -49,6 +52,8 @@ class Connector:
         self.db = int(theirs.get("db") or 0)
         self._source = weakref.ref(source)
         self._options = {name: value for name, value in theirs.items() if not name.startswith(_NOT_COPIED)}
+        self._tls: RedisSSLContext | None = None
+        self._tls_expires_at = 0.0
         self._class: Any
         if isinstance(source, RedisCluster):
             self._class = theirs["connection_class"]
@@ -68,6 +73,8 @@ class Connector:
         if address:
             options["host"], options["port"] = address
         connection = self._class(**options)
+        if type(connection) is SSLConnection:  # a subclass may build a different context for each connection
+            self._share_tls_context(connection)
         # Disable CLIENT SETINFO. It costs a round trip, and twemproxy closes the connection when it receives it.
         connection.driver_info = connection.lib_name = connection.lib_version = None
         return cast(AbstractConnection, connection)
@@ -75,6 +82,13 @@ class Connector:
     def pool_options(self) -> dict[str, Any]:
         """Return the options for a redis-py pool. They disable all timeouts, so the caller must apply its own."""
         return self._current_options() | {"connection_class": self._class}
+
+    def _share_tls_context(self, connection: SSLConnection) -> None:
+        # Before redis-py 8.2, each connection would block the event loop while it loads the system's certificates.
+        if self._tls is None or clock.now() >= self._tls_expires_at:
+            self._tls = connection.ssl_context
+            self._tls_expires_at = clock.now() + _TLS_LIFETIME
+        connection.ssl_context = self._tls
 
     def _current_options(self) -> dict[str, Any]:
         if source := self._source():  # the password may have been rotated
