@@ -10,7 +10,7 @@ from redis.asyncio.connection import AbstractConnection
 from aioelect.stores._redis.client.connector import CONNECT_TIMEOUT, Address, Connector
 from aioelect.stores._redis.client.pipeline import RECONNECT_INTERVAL, Pipeline
 from aioelect.stores._redis.client.subscription import Subscription
-from aioelect.stores._redis.client.transport import Command
+from aioelect.stores._redis.client.transport import Command, ServerCheck
 from aioelect.stores._redis.errors import CLOSED
 
 # A former master that is still running answers writes with one of these errors.
@@ -48,7 +48,8 @@ class Router:
             make_connection = partial(self._connector.connection, address)
             # The client's own address may lead to a cluster with one shard, whose former master redirects instead.
             refusals = _REFUSALS if address else (*_REFUSALS, "moved")
-            self._pipelines[address] = Pipeline(make_connection, refusals, self._move_subscription)
+            check = self._server_check(address) if address else None
+            self._pipelines[address] = Pipeline(make_connection, refusals, self._move_subscription, check)
         return self._pipelines[address]
 
     async def aclose(self) -> None:
@@ -58,6 +59,9 @@ class Router:
         await self.subscription.aclose()
         if closing:
             await asyncio.wait(closing)
+
+    def _server_check(self, address: Address) -> ServerCheck | None:
+        return None  # only the nodes of a cluster have IDs that outlast a restart
 
     async def _connection_for_messages(self) -> AbstractConnection:
         # Any master will do, because a cluster forwards Pub/Sub messages to all its nodes.

@@ -1,8 +1,10 @@
-"""Remembers the nodes of a Redis Cluster."""
+"""Remembers the nodes of a Redis Cluster, and tells them from the nodes of other clusters."""
 
+import random
 import weakref
+from collections.abc import Iterable
 
-from redis.asyncio.cluster import RedisCluster
+from redis.asyncio.cluster import ClusterNode, RedisCluster
 
 from aioelect.stores._redis.client.connector import Address
 
@@ -17,19 +19,37 @@ class Seeds:
     def __init__(self, client: RedisCluster) -> None:
         self._client = weakref.ref(client)  # a strong reference would keep the cached store alive forever
         self._first = self._of_client()
+        # The manager forgets the configured nodes at its first use. Since redis-py 7, the client remembers them.
+        self._configured = _addresses_of(getattr(client, "startup_nodes", ())) if client.get_nodes() else self._first
         self._latest: set[Address] = set()
+        self._node_ids: set[bytes] = set()
 
-    def addresses(self) -> set[Address]:
-        """Return the startup nodes, the nodes of the latest slot map, and the nodes that the user's client knows."""
-        return self._first | self._latest | self._of_client()
+    def addresses(self) -> list[Address]:
+        """Return the startup nodes, those of the latest slot map and those of the client, in the order to ask them."""
+        addresses = sorted(self._configured | self._first | self._latest | self._of_client())
+        random.shuffle(addresses)  # don't keep asking the same node, which may be partitioned and have a stale map
+        if not self._latest:  # the first map defines the cluster, and the client's other addresses may be outdated
+            addresses.sort(key=lambda address: address not in self._configured)
+        return addresses
 
-    def update(self, addresses: set[Address]) -> None:
+    def is_our_cluster(self, sender: Address, node_ids: set[bytes]) -> bool:
+        """Return whether to trust a slot map. It must have a known node, or come from a configured address."""
+        if not self._configured:  # we could never find a rebuilt cluster
+            return True
+        if not self._node_ids:  # this is the first map, or a proxy omits the IDs
+            return True
+        return sender in self._configured or not self._node_ids.isdisjoint(node_ids)
+
+    def update(self, addresses: set[Address], node_ids: set[bytes]) -> None:
         """Remember the nodes of a new slot map."""
         self._latest = addresses
+        self._node_ids = node_ids
 
     def _of_client(self) -> set[Address]:
         client = self._client()
         nodes = [] if client is None else [*client.nodes_manager.startup_nodes.values(), *client.get_nodes()]
-        # The manager forgets the configured nodes at its first use. Since redis-py 7, the client remembers them.
-        nodes += getattr(client, "startup_nodes", ())
-        return {(node.host, int(node.port)) for node in nodes}
+        return _addresses_of(nodes)
+
+
+def _addresses_of(nodes: Iterable[ClusterNode]) -> set[Address]:
+    return {(node.host, int(node.port)) for node in nodes}

@@ -10,7 +10,7 @@ Writes need no flow control, because a connection that doesn't respond gets no f
 import asyncio
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol, cast
+from typing import NamedTuple, Protocol, cast
 
 import hiredis
 from redis import exceptions
@@ -29,11 +29,18 @@ _STANDARD_CLASSES = Connection, SSLConnection, UnixDomainSocketConnection
 _BUFFER_SIZE = 65536
 
 
+class ServerCheck(NamedTuple):
+    """The last command of a handshake, and a function that raises an error if the reply comes from the wrong server."""
+
+    command: Command
+    verify: Callable[[object], None]
+
+
 class Transport(Protocol):
     """One connection to a server."""
 
     async def connect(self) -> None:
-        """Open the connection, authenticate, and select the database."""
+        """Open the connection, authenticate, select the database, and run the `ServerCheck` if there is one."""
 
     def write(self, data: bytes) -> None:
         """Send packed commands, without waiting."""
@@ -45,11 +52,11 @@ class Transport(Protocol):
         """Close the connection, without waiting for the server."""
 
 
-def transport_for(connection: AbstractConnection, on_reply: OnReply) -> Transport:
+def transport_for(connection: AbstractConnection, on_reply: OnReply, check: ServerCheck | None = None) -> Transport:
     """Return a transport with the settings of a redis-py connection that is not open."""
     if type(connection) in _STANDARD_CLASSES and not connection.redis_connect_func:
-        return _DirectTransport(connection, on_reply)
-    return _RedisPyTransport(connection, on_reply)
+        return _DirectTransport(connection, on_reply, check)
+    return _RedisPyTransport(connection, on_reply, check)
 
 
 def pack(commands: Iterable[Command]) -> bytes:
@@ -58,8 +65,9 @@ def pack(commands: Iterable[Command]) -> bytes:
 
 
 class _DirectTransport(asyncio.BufferedProtocol):
-    def __init__(self, settings: AbstractConnection, on_reply: OnReply) -> None:
+    def __init__(self, settings: AbstractConnection, on_reply: OnReply, check: ServerCheck | None) -> None:
         self._settings = settings
+        self._check = check
         self._on_reply = on_reply
         self._buffer = memoryview(bytearray(_BUFFER_SIZE))
         self._parser = hiredis.Reader(protocolError=exceptions.InvalidResponse, replyError=DefaultParser.parse_error)
@@ -131,6 +139,8 @@ class _DirectTransport(asyncio.BufferedProtocol):
             commands.append(("CLIENT", "SETNAME", self._settings.client_name))
         if self._settings.db:
             commands.append(("SELECT", self._settings.db))
+        if self._check:
+            commands.append(self._check.command)
         self._handshake_replies = []
         self._handshake_pending = len(commands)
         self.write(b"".join(self._settings.pack_commands(commands)))  # in the client's encoding
@@ -138,6 +148,8 @@ class _DirectTransport(asyncio.BufferedProtocol):
         for outcome in *self._handshake_replies, self._error:
             if isinstance(outcome, Exception):
                 raise outcome
+        if self._check:
+            self._check.verify(self._handshake_replies[-1])
 
     def _receive(self, reply: object) -> None:
         if self._handshake_pending:
@@ -173,13 +185,17 @@ def _address(settings: AbstractConnection) -> str:
 
 
 class _RedisPyTransport:
-    def __init__(self, connection: AbstractConnection, on_reply: OnReply) -> None:
+    def __init__(self, connection: AbstractConnection, on_reply: OnReply, check: ServerCheck | None) -> None:
         self._connection = connection
+        self._check = check
         self._on_reply = on_reply
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def connect(self) -> None:
         await self._connection.connect()  # type: ignore[no-untyped-call]
+        if self._check:
+            await self._connection.send_command(*self._check.command)
+            self._check.verify(await self._connection.read_response())
 
     def write(self, data: bytes) -> None:
         self._unsent.put_nowait(data)
