@@ -122,3 +122,15 @@ async def test_previous_leader_cannot_save_a_price_that_its_successor_has_not_lo
         with pytest.raises(StaleToken):
             await RedisGuard(redis).set(old_term, "prices", json.dumps({"tea": 400}))  # a slow route's write
     assert await saved_prices(redis) == {"tea": 350}
+
+
+async def test_only_a_common_first_key_keeps_the_previous_leader_from_adding_an_item(redis: Redis) -> None:
+    guard = RedisGuard(redis)
+    async with Elector(redis, "prices", ttl=600) as first:
+        old_term = await first.wait_elected()
+    async with Elector(redis, "prices", ttl=600) as second:
+        await guard.run(await second.wait_elected(), "return redis.call('SMEMBERS', KEYS[1])", ["articles"])
+        with pytest.raises(StaleToken):
+            await guard.run(old_term, "redis.call('SET', KEYS[2], 350)", ["articles", "price:tea"])
+        await guard.set(old_term, "price:cake", 420)
+    assert await redis.mget("price:tea", "price:cake") == [None, b"420"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from hashlib import sha256
@@ -240,6 +241,29 @@ async def test_aiohttp_answers_409_only_for_a_locked_order(server: Server) -> No
 async def test_aiohttp_answers_503_if_the_store_is_down() -> None:
     guide = load_block(PAGE, "lock_errors", {URL: f"redis://127.0.0.1:{free_port()}", "wait=5": "wait=0"})
     assert await pay(guide, "7") == [503]
+
+
+@pytest.mark.full
+async def test_aiohttp_shutdown_waits_for_the_cleanup_of_a_locked_block(shell: Shell, server: Server) -> None:
+    slow_payment = """try:
+            print("paying")
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.5)
+            print("cleaned up")"""
+    code = read_block(
+        PAGE, "lock_errors", {URL: server.url, 'return web.json_response({"paid": order_id})': slow_payment}
+    )
+    port = free_port()
+    service = shell.python("-c", f"{code}web.run_app(app, host='127.0.0.1', port={port}, shutdown_timeout=0.1)")
+    await service.says("Running on")
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        connection.sendall(b"POST /orders/7/pay HTTP/1.1\r\nHost: shop\r\n\r\n")
+        await service.says("paying")
+        service.process.terminate()
+        assert await service.exited() == 0
+    assert "cleaned up" in service.out
+    assert not server.call("EXISTS", "aioelect:{order:7}")
 
 
 async def test_aiohttp_answers_503_if_the_block_is_cut_short(server: Server) -> None:
