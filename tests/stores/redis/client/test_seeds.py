@@ -263,6 +263,23 @@ async def test_error_says_that_only_unknown_nodes_have_answered(
     assert not other.masters[0].call("EXISTS", key(name))
 
 
+async def test_error_for_a_dead_master_says_that_the_other_nodes_are_unknown(
+    network: Network, ours: Cluster, other: Cluster, name: str
+) -> None:
+    async def is_explained() -> bool:
+        with pytest.raises(StoreUnavailable) as caught:
+            await store.renew(claim, timeout=TIMEOUT)
+        return "unknown cluster" in str(caught.value)
+
+    store = RedisStore(network.client())
+    claim = await take(store, name)
+    for old, new in zip(ours.nodes, other.nodes, strict=True):
+        network.pass_address(old, new)
+    network.addresses[ours.masters[0]].refuse()
+    network.host.refuse()
+    await eventually(is_explained, TIMEOUT)
+
+
 async def test_open_connection_needs_no_further_request(network: Network, ours: Cluster, name: str) -> None:
     store = RedisStore(network.client())
     claim = await take(store, name)
