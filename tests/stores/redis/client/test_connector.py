@@ -3,6 +3,7 @@
 Since version 8.2, redis-py also shares contexts. `make lowest-short` runs these tests on a version that doesn't.
 """
 
+import asyncio
 import ssl
 import time
 from contextlib import suppress
@@ -10,7 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from redis.asyncio import Redis, RedisCluster
+from redis.asyncio import Redis, RedisCluster, Sentinel
 from redis.asyncio.cluster import ClusterNode
 
 from aioelect import StoreRejected, StoreUnavailable
@@ -37,6 +38,17 @@ async def test_outage_builds_at_most_one_tls_context_per_second(topology: str) -
             with pytest.raises(StoreUnavailable, match="no connection"):
                 await take(store, "a")
     assert build.call_count <= 1 + time.monotonic() - began
+
+
+async def test_sentinel_that_is_down_needs_only_one_tls_context(certificates: Certificates) -> None:
+    options = {"ssl": True, "ssl_ca_certs": str(certificates.ca_file)}
+    store = RedisStore(Sentinel([("127.0.0.1", free_port())], sentinel_kwargs=options).master_for("main"))
+    with mock.patch.object(ssl, "create_default_context", wraps=ssl.create_default_context) as build:
+        for _ in range(3):
+            with pytest.raises(StoreUnavailable, match="no sentinel"):
+                await take(store, "a")
+            await asyncio.sleep(0.2)  # the sentinels are asked at most every 0.1 s
+    assert build.call_count <= 1
 
 
 async def test_renewed_certificate_authority_is_read(server: Server, tmp_path: Path) -> None:
