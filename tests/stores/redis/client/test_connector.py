@@ -40,7 +40,10 @@ async def test_outage_builds_at_most_one_tls_context_per_second(topology: str) -
     assert build.call_count <= 1 + time.monotonic() - began
 
 
-async def test_sentinel_that_is_down_needs_only_one_tls_context(certificates: Certificates) -> None:
+async def test_sentinel_that_is_down_needs_only_one_tls_context(
+    certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aioelect.stores._redis.client.connector._TLS_LIFETIME", 0)  # stands for a long outage
     options = {"ssl": True, "ssl_ca_certs": str(certificates.ca_file)}
     store = RedisStore(Sentinel([("127.0.0.1", free_port())], sentinel_kwargs=options).master_for("main"))
     with mock.patch.object(ssl, "create_default_context", wraps=ssl.create_default_context) as build:
