@@ -34,7 +34,7 @@ class Seeds:
 
     def is_our_cluster(self, sender: Address, node_ids: set[bytes]) -> bool:
         """Return whether to trust a slot map. It must have a known node, or come from a configured address."""
-        if not self._configured:  # we could never find a rebuilt cluster
+        if not self._configured:  # without a trusted address, the check would refuse a rebuilt cluster forever
             return True
         if not self._node_ids:  # this is the first map, or a proxy omits the IDs
             return True
