@@ -1,4 +1,4 @@
-"""Locks stay in their Redis Cluster when the address of a node passes to another cluster."""
+"""A store finds its Redis Cluster when addresses fall silent, and stays in it when they pass to another cluster."""
 
 import asyncio
 import random
@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from redis.asyncio import Connection, RedisCluster
+from redis.asyncio.cluster import ClusterNode
 
 from aioelect import FencedLock, StoreRejected, StoreUnavailable
 from aioelect.stores import RedisStore
@@ -24,6 +25,7 @@ from support.wait import eventually, eventually_sync
 pytestmark = pytest.mark.full
 
 MAP_AGE = 0.5  # a store doesn't refresh a slot map that it has only just fetched
+HEAD_START = "aioelect.stores._redis.client.lookup._HEAD_START"
 
 
 class Network:
@@ -97,7 +99,7 @@ async def network(ours: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
             await network.give_new_address(node)
         monkeypatch.setattr(random, "shuffle", network.put_reused_first)
         # Otherwise, a stall of the test would change which node answers first.
-        monkeypatch.setattr("aioelect.stores._redis.client.lookup._HEAD_START", TIMEOUT)
+        monkeypatch.setattr(HEAD_START, TIMEOUT)
         yield network
 
 
@@ -120,6 +122,16 @@ async def first_answer(store: RedisStore, name: str) -> Granted | Held:
 
     claim = new_claim(name)
     return await eventually(attempt, TIMEOUT)
+
+
+def put_first(monkeypatch: pytest.MonkeyPatch, ports: list[int]) -> None:
+    """Make each shuffle of addresses begin with these ports, in this order."""
+    ranks = {("127.0.0.1", port): rank for rank, port in enumerate(ports)}
+
+    def shuffle(addresses: list[Any]) -> None:
+        addresses.sort(key=lambda address: ranks.get(address, len(ranks)))
+
+    monkeypatch.setattr(random, "shuffle", shuffle)
 
 
 needs_redis_py_7 = pytest.mark.skipif(
@@ -246,6 +258,67 @@ async def test_cluster_that_is_rebuilt_at_new_addresses_is_used(network: Network
         address.cut()
     network.host.upstream = other.masters[1]
     assert isinstance(await first_answer(store, name), Granted)
+
+
+@pytest.mark.parametrize("has_followed", [False, True], ids=["unused client", "client that has followed"])
+async def test_rebuilt_cluster_is_found_although_the_old_addresses_are_silent(
+    network: Network, other: Cluster, name: str, monkeypatch: pytest.MonkeyPatch, has_followed: bool
+) -> None:
+    client = network.client()
+    store = RedisStore(client)
+    await cycle(store, name)
+    await store.aclose()
+    silent = list(network.addresses.values())
+    for address in silent:
+        address.black_hole()
+    network.host.upstream = other.masters[1]
+    if has_followed:
+        async with client:
+            await client.get("anything")
+        assert client.get_node("127.0.0.1", other.masters[0].port)
+    accepted = silent[0].accepted
+    put_first(monkeypatch, [address.port for address in silent])
+    monkeypatch.setattr(HEAD_START, 1.5)  # our four addresses then use up a lookup's time, as six do by default
+    await take(store, name)
+    assert other.masters[0].call("EXISTS", key(name))
+    assert silent[0].accepted > accepted
+
+
+async def test_failover_is_followed_although_the_configured_addresses_are_silent(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.fail_over_after(NEVER)
+    old, *others = cluster.masters
+    name = cluster.key_on(old, "lock-%d")
+    async with AsyncExitStack() as stack:
+        configured = [await stack.enter_async_context(Proxy(others[0])) for _ in range(6)]
+        store = RedisStore(RedisCluster(startup_nodes=[ClusterNode("127.0.0.1", one.port) for one in configured]))
+        await take(store, name)
+        await eventually(lambda: cluster.replica.info("keyspace"), TIMEOUT)
+        for address in configured:
+            address.black_hole()
+        accepted = configured[0].accepted
+        put_first(monkeypatch, [*(address.port for address in configured), old.port])
+        old.pause()
+        cluster.replica.call("CLUSTER", "FAILOVER", "TAKEOVER")
+        assert isinstance(await first_answer(store, name), Held)
+        assert configured[0].accepted > accepted
+
+
+async def test_any_address_can_be_the_first_to_be_asked(
+    network: Network, ours: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that was always asked first could be partitioned, and keep returning a stale map."""
+    store = RedisStore(network.client())
+    await cycle(store, name)
+    addresses = [network.host, *(network.addresses[node] for node in ours.nodes[1:])]
+    for first in addresses:
+        await store.aclose()
+        for address in addresses:
+            address.commands.clear()
+        put_first(monkeypatch, [first.port])
+        await cycle(store, name)
+        assert [address for address in addresses if address.commands] == [first]
 
 
 @pytest.mark.parametrize("fault", ["refuse", "black_hole"])
