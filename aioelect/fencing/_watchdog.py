@@ -18,7 +18,8 @@ class Watchdog:
     `asyncio.timeout()` isn't enough, because it cancels only once, and a driver's cleanup waits for the server again.
     """
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, resources: str, timeout: float) -> None:
+        self._resources = resources
         self._timeout = timeout
         self._interrupter = Interrupter(_GRACE)
         self._timer = self._start_timer()
@@ -47,6 +48,6 @@ class Watchdog:
 
     def _fire(self) -> None:
         # If the block is in a suspended generator, its reader gets a bare cancellation, which only this line explains.
-        message = "A guarded transaction has exceeded timeout=%g, so its task is cancelled"
-        log_throttled(Watchdog, "timeout", logging.WARNING, message, self._timeout)
+        message = "The guarded transaction on %s has exceeded timeout=%g, so its task is cancelled"
+        log_throttled(Watchdog, "timeout", logging.WARNING, message, self._resources, self._timeout)
         self._interrupter.stop()
