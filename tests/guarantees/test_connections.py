@@ -1,7 +1,6 @@
 """What happens when connections hang, are slow, are closed or can't be trusted. These tests use the default ttl."""
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from datetime import UTC, datetime
@@ -17,7 +16,7 @@ from aioelect.stores import abc
 from guarantees.checks import ENSEMBLES, on
 from guarantees.deployments import PATIENCE, Deployment, Instance
 from support.kubernetes import Kubernetes
-from support.postgres import Postgres, execute
+from support.postgres import Postgres
 from support.proxy import Proxy
 from support.tls import Certificates
 from support.wait import eventually
@@ -103,18 +102,6 @@ async def test_write_is_not_repeated_after_its_connection_was_closed(a: Instance
     assert not await is_requested()
 
 
-def enable_tls(server: Postgres) -> None:
-    data = server.folder / "data"
-    path = data / "server.pem"
-    path.touch(0o600)
-    os.chown(path, data.stat().st_uid, data.stat().st_gid)
-    trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(path)
-    for setting in "ssl = on", "ssl_cert_file = 'server.pem'", "ssl_key_file = 'server.pem'":
-        execute(server.url, f"ALTER SYSTEM SET {setting}")
-    server.stop()
-    server.start()
-
-
 @pytest.fixture
 async def distrusting(deployment: Deployment, certificates: Certificates) -> AsyncIterator[abc.Store]:
     """A store that uses TLS, and doesn't know the authority that has signed the server's certificate."""
@@ -127,7 +114,7 @@ async def distrusting(deployment: Deployment, certificates: Certificates) -> Asy
                 config.clusters["test"].certificate_auth = str(certificates.ca_file)
                 store: abc.Store = stores.KubernetesStore(lambda: lightkube.AsyncClient(config, trust_env=False))
             case kind, Postgres() as server:
-                enable_tls(server)
+                server.enable_tls(trustme.CA().issue_cert("127.0.0.1"))
                 store = (stores.AdvisoryStore if kind == "advisory" else stores.PostgresStore)(f"{server.url}?ssl=true")
             case "mysql", _:  # the server has generated a certificate
                 store = stores.MysqlStore(f"mysql://root@127.0.0.1:{deployment.servers[0].port}/app?ssl=true")

@@ -14,6 +14,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 import psycopg
+import trustme
 
 from support.processes import in_environment, spawn
 from support.programs import find_program
@@ -96,6 +97,18 @@ class Postgres:
     def promote(self) -> None:
         """Turn this standby into a primary."""
         assert execute(self.url, "SELECT pg_promote()") == [(True,)]
+
+    def enable_tls(self, certificate: trustme.LeafCert) -> None:
+        """Restart the server with a certificate. It still accepts connections without TLS."""
+        data = self.folder / "data"
+        path = data / "server.pem"
+        path.touch(0o600)
+        os.chown(path, data.stat().st_uid, data.stat().st_gid)
+        certificate.private_key_and_cert_chain_pem.write_to_path(path)
+        for setting in "ssl = on", "ssl_cert_file = 'server.pem'", "ssl_key_file = 'server.pem'":
+            execute(self.url, f"ALTER SYSTEM SET {setting}")
+        self.stop()
+        self.start()
 
     def close(self) -> None:
         """Stop the server, and remove its folder."""

@@ -1,6 +1,5 @@
 """The stores accept the URL options of SQLAlchemy and libpq."""
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -86,17 +85,7 @@ async def test_certificate_is_verified_if_the_url_requires_it(
     make_postgres: Callable[..., Postgres], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, authority = make_postgres(), trustme.CA()
-    data = server.folder / "data"
-    for name in "server.crt", "server.key":
-        path = data / name
-        path.touch(0o600)
-        os.chown(path, data.stat().st_uid, data.stat().st_gid)
-    certificate = authority.issue_cert("127.0.0.1")
-    certificate.cert_chain_pems[0].write_to_path(data / "server.crt")
-    certificate.private_key_pem.write_to_path(data / "server.key")
-    execute(server.url, "ALTER SYSTEM SET ssl = on")
-    server.stop()
-    server.start()
+    server.enable_tls(authority.issue_cert("127.0.0.1"))
 
     await connect(f"{server.url}?ssl=require")
     monkeypatch.setenv("SSL_CERT_FILE", str(ca_file := tmp_path / "ca.pem"))
