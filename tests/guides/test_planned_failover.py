@@ -1,24 +1,26 @@
-"""The planned Sentinel failovers of docs/stores/redis.md lose no release, and keep the locks that are held."""
+"""The planned Sentinel failovers of docs/stores/redis.md lose no acquisition or release, and keep held locks."""
 
+import asyncio
 import re
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from redis.asyncio import Sentinel
+from redis.asyncio import Redis, Sentinel
 
 from aioelect import Lease
 from aioelect.stores import RedisStore
 from support.guides import GUIDES, replace_all
 from support.programs import find_program
 from support.proxy import Proxy
-from support.redis_locks import LONG, TIMEOUT, key
+from support.redis_locks import LONG, TIMEOUT, cycle, key
 from support.topologies import NEVER, SentinelGroup
 from support.wait import eventually
 
 PAGE = (GUIDES.parent / "stores/redis.md").read_text()
-ON_A_SENTINEL = "redis-cli -e -h SENTINEL -p 26379"
+(WITH_A_PAUSE,) = re.findall(r"```sh\n(redis-cli .*?)```", PAGE, re.DOTALL)
+ON_A_SENTINEL = "redis-cli -e -h SENTINEL_HOST -p 26379"
 
 
 @pytest.fixture
@@ -37,10 +39,15 @@ async def proxies(sentinel: SentinelGroup) -> AsyncIterator[list[Proxy]]:
         yield [await stack.enter_async_context(Proxy(one)) for one in sentinel.sentinels]
 
 
+def client_through(proxies: list[Proxy]) -> Redis:
+    client: Redis = Sentinel([("127.0.0.1", proxy.port) for proxy in proxies]).master_for(SentinelGroup.name)
+    return client
+
+
 def run_in_shell(commands: str, group: SentinelGroup) -> None:
     commands = commands.replace("redis-cli", f"'{find_program('redis-cli', 'redis-6.2')}'")
-    commands = commands.replace("-h MASTER", f"-p {group.master.port}")
-    commands = commands.replace("-h SENTINEL -p 26379", f"-p {group.sentinels[0].port}")
+    commands = commands.replace("-h MASTER_HOST", f"-p {group.master.port}")
+    commands = commands.replace("-h SENTINEL_HOST -p 26379", f"-p {group.sentinels[0].port}")
     subprocess.run(["sh", "-c", commands.replace("SERVICE", group.name)], check=True)
 
 
@@ -52,8 +59,7 @@ async def release_during(commands: str, group: SentinelGroup, proxies: list[Prox
             return group.replica.info("replication")["role"] == "master"
         return False
 
-    client = Sentinel([("127.0.0.1", proxy.port) for proxy in proxies]).master_for(group.name)
-    store = RedisStore(client, min_replicas=1)
+    store = RedisStore(client_through(proxies), min_replicas=1)
     async with Lease(store, "kept", ttl=LONG, wait=TIMEOUT) as kept:
         released = await Lease(store, "released", ttl=LONG, wait=TIMEOUT).acquire()
         for proxy in proxies:
@@ -76,10 +82,30 @@ async def test_release_is_lost_in_a_plain_failover(sentinel: SentinelGroup, prox
 
 @pytest.mark.usefixtures("each_version")
 async def test_release_survives_a_failover_after_a_pause(sentinel: SentinelGroup, proxies: list[Proxy]) -> None:
-    (printed,) = re.findall(r"```sh\n(redis-cli .*?)```", PAGE, re.DOTALL)
-    commands = replace_all(printed, {"PAUSE 5000": "PAUSE 60000"})  # for slow machines
-    await release_during(commands, sentinel, proxies)
+    await release_during(WITH_A_PAUSE, sentinel, proxies)
     await eventually(lambda: not sentinel.replica.call("EXISTS", key("released")), TIMEOUT)
+
+
+async def test_pause_outlasts_an_acquisition_on_the_old_master(sentinel: SentinelGroup, proxies: list[Proxy]) -> None:
+    """A store that sends nothing else doesn't ask the sentinels again until this request has timed out."""
+    store = RedisStore(client_through(proxies))
+    await cycle(store, "earlier")
+    for proxy in proxies:
+        proxy.black_hole()
+    run_in_shell(WITH_A_PAUSE, sentinel)
+    acquiring = asyncio.create_task(Lease(store, "late", ttl=LONG, wait=TIMEOUT).acquire())
+    await eventually(lambda: re.search(rb"flags=b .*cmd=evalsha", sentinel.master.call("CLIENT", "LIST")), TIMEOUT)
+    for proxy in proxies:
+        proxy.heal()
+    term = await acquiring
+    assert sentinel.replica.call("EXISTS", key("late"))
+    await term.release()
+
+
+def test_refused_failover_ends_the_pause(sentinel: SentinelGroup) -> None:
+    sentinel.fail_over_after(NEVER)
+    run_in_shell(replace_all(WITH_A_PAUSE, {"SERVICE": "unknown", "15000": "600000"}), sentinel)
+    assert sentinel.master.call("SET", "written", 1)
 
 
 @pytest.mark.parametrize("server_version", ["valkey-9.1"])
