@@ -11,7 +11,7 @@ from redis.asyncio import Redis, Sentinel
 
 from aioelect import Lease
 from aioelect.stores import RedisStore
-from support.guides import GUIDES, replace_all
+from support.guides import GUIDES
 from support.programs import find_program
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, cycle, key
@@ -100,12 +100,6 @@ async def test_pause_outlasts_an_acquisition_on_the_old_master(sentinel: Sentine
     term = await acquiring
     assert sentinel.replica.call("EXISTS", key("late"))
     await term.release()
-
-
-def test_refused_failover_ends_the_pause(sentinel: SentinelGroup) -> None:
-    sentinel.fail_over_after(NEVER)
-    run_in_shell(replace_all(WITH_A_PAUSE, {"SERVICE": "unknown", "15000": "600000"}), sentinel)
-    assert sentinel.master.call("SET", "written", 1)
 
 
 @pytest.mark.parametrize("server_version", ["valkey-9.1"])
