@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 from redis.asyncio.connection import AbstractConnection
@@ -25,6 +25,7 @@ class Router:
         self._connector = connector
         self._pipelines: dict[Address | None, Pipeline] = {}
         self._subscribed_at: Address | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     @property
@@ -62,6 +63,18 @@ class Router:
 
     def _server_check(self, address: Address) -> ServerCheck | None:
         return None  # only the nodes of a cluster have IDs that outlast a restart
+
+    def _check_while_waiting(self, check: Callable[[], None], interval: float) -> None:
+        """Call `check` every `interval` seconds, until no request is waiting. All requests share one timer."""
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(interval, self._on_timer, check, interval)
+
+    def _on_timer(self, check: Callable[[], None], interval: float) -> None:
+        self._timer = None
+        if self._closed or not self.backlog:
+            return
+        check()
+        self._check_while_waiting(check, interval)
 
     async def _connection_for_messages(self) -> AbstractConnection:
         # Any master will do, because a cluster forwards Pub/Sub messages to all its nodes.
