@@ -12,13 +12,14 @@ from aioelect.stores._redis.errors import Failure
 
 # If a master is already known, requests wait for a lookup only until it has been running for this many seconds.
 _LOOKUP_WAIT = 1.0
+_CHECK_INTERVAL = 0.25  # how often the master is looked up while requests are waiting for it
 
 
 class SentinelRouter(Router):
-    """Looks up the master before each request, but at most ten times per second.
+    """Looks up the master before each request and while requests are waiting, but at most ten times per second.
 
     Looking up the master only after an error would not be enough, because the old master keeps granting and renewing
-    locks for several seconds after a failover.
+    locks for several seconds after a failover. If it has stalled, it also grants the waiting requests when it resumes.
     """
 
     def __init__(self, connector: Connector, service: Service) -> None:
@@ -35,6 +36,7 @@ class SentinelRouter(Router):
         # other two thirds, even if a blocked event loop has made the lookup take longer.
         minimum = 0.0 if self._master is None else timeout * 2 / 3
         (master,) = await self.masters(timeout)
+        self._check_while_waiting(self._lookup.start, _CHECK_INTERVAL)
         return await self.pipeline(master).send(commands, max(deadline - clock.now(), minimum))
 
     async def masters(self, timeout: float) -> Sequence[Address]:

@@ -2,23 +2,30 @@
 
 import asyncio
 import gc
-from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, aclosing, suppress
+from typing import TypeVar
 
 import pytest
 from redis.asyncio import Sentinel
 
 from aioelect import (
     FencedLock,
+    Lease,
+    LeaseLost,
     StoreRejected,
     StoreUnavailable,
 )
 from aioelect.stores import RedisStore
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, cycle, key, subscribed, take
+from support.sentinels import announce, lone_sentinels, store_behind
 from support.servers import Server, ServerFailed, free_port
 from support.topologies import SentinelGroup
 from support.wait import eventually
+
+T = TypeVar("T")
 
 
 async def test_hung_sentinels_block_neither_acquisition_nor_renewal(sentinel: SentinelGroup, name: str) -> None:
@@ -68,6 +75,82 @@ async def test_old_master_that_keeps_running_is_no_longer_used(sentinel: Sentine
     new.call("DEL", key(name))
     assert not await store.renew(claim, timeout=TIMEOUT)
     assert sentinel.master.call("EXISTS", key(name))
+
+
+@pytest.fixture
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep requests from timing out, because their retries would ask the sentinels too."""
+    monkeypatch.setattr("aioelect._core.timing.renewal_timeout", lambda _: LONG)
+
+
+async def replace_master_during(request: Awaitable[T], sentinel: Server, old: Server, new: Server) -> T:
+    """Stall the old master, replace it while the request waits, and resume it. Return the request's result."""
+    old.call("CLIENT", "PAUSE", LONG * 1000, "WRITE")
+    result = asyncio.ensure_future(request)
+    await eventually(lambda: re.search(rb"flags=b .*cmd=eval", old.call("CLIENT", "LIST")), TIMEOUT)
+    announce(sentinel, new, epoch=1)
+    await asyncio.wait({result}, timeout=TIMEOUT)
+    old.call("CLIENT", "UNPAUSE")
+    return await result
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("long_timeouts")
+async def test_waiting_acquisition_is_not_granted_by_a_replaced_master(make_server: Callable[..., Server]) -> None:
+    old, new = make_server(), make_server()
+    (sentinel,), store = lone_sentinels(make_server, old)
+    await cycle(store, "earlier")
+    acquisition = Lease(store, "a", ttl=LONG, wait=LONG).acquire()
+    term = await replace_master_during(acquisition, sentinel, old, new)
+    assert await Lease(new.client(), "a", ttl=LONG).try_acquire() is None
+    assert await term.release()
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("long_timeouts")
+async def test_waiting_renewal_is_not_confirmed_by_a_replaced_master(make_server: Callable[..., Server]) -> None:
+    old, new = make_server(), make_server()
+    (sentinel,), store = lone_sentinels(make_server, old)
+    term = await Lease(store, "a", ttl=LONG).acquire()
+    await take(RedisStore(new.client()), "a")
+    with pytest.raises(LeaseLost, match="another holder"):
+        await replace_master_during(term.renew(), sentinel, old, new)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ended_by", ["reply", "aclose"])
+async def test_sentinels_are_asked_only_while_a_request_waits(
+    make_server: Callable[..., Server], ended_by: str
+) -> None:
+    async def is_quiet() -> bool:
+        proxy.commands.clear()
+        await asyncio.sleep(1.5)
+        return not proxy.commands
+
+    master = make_server()
+    (sentinel,), _ = lone_sentinels(make_server, master)
+    async with Proxy(sentinel) as proxy, aclosing(store_behind(proxy)) as store:
+        master.pause()
+        request = asyncio.ensure_future(store.holder("a", timeout=LONG))
+        await eventually(lambda: len(proxy.names("SENTINEL")) >= 4, TIMEOUT)
+        if ended_by == "reply":
+            master.resume()
+        else:
+            await store.aclose()
+        await asyncio.gather(request, return_exceptions=True)
+        await eventually(is_quiet, 6)  # after 10 s, the idle store would be closed anyway
+
+
+@pytest.mark.full
+async def test_slow_master_that_is_not_replaced_loses_no_term(make_server: Callable[..., Server]) -> None:
+    sentinel = make_server(mode="sentinel")
+    async with Proxy(make_server()) as master:
+        sentinel.call("SENTINEL", "MONITOR", "main", "127.0.0.1", master.port, 9)
+        client = Sentinel([("127.0.0.1", sentinel.port)]).master_for("main")
+        async with FencedLock(client, "a", ttl=8, wait=TIMEOUT) as term:
+            slow = master.reply(lambda command: key("a").encode() in command.args, times=None).delay(0.8)
+            await asyncio.sleep(term.remaining() + 1)
+            assert term.is_valid and slow.hits
 
 
 async def test_no_socket_leaks_if_the_loop_ends_while_connections_close(sentinel: SentinelGroup, name: str) -> None:
