@@ -1,9 +1,23 @@
 """The warnings about work that hangs, fails or is cut off where no exception can tell the user."""
 
 import logging
+from functools import partial
 
 from aioelect._core.context import LockContext
 from aioelect._util.log import log_throttled, logger
+
+
+def warn_of_cancelled_task(source: object, name: str, function: object) -> None:
+    """Report a `start_soon()` task that other code has cancelled. This is throttled for the store `source`."""
+    while isinstance(function, partial):
+        function = function.func
+    function_name = getattr(function, "__qualname__", type(function).__qualname__)  # a repr may contain a password
+    message = (
+        "%s: the start_soon() task %s was cancelled, but not by aioelect, and the term continues without it. If that "
+        "is unintended, check that the task itself closes each client or task group that it opens"
+    )
+    topic = "cancelled task", function_name  # tasks that are cancelled on purpose must not hide another function's
+    log_throttled(source, topic, logging.WARNING, message, name, function_name)
 
 
 def warn_of_failed_thread(source: object, name: str, error: BaseException) -> None:
