@@ -11,9 +11,10 @@ from types import ModuleType
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
+from fastapi import FastAPI
 from httpx import ASGITransport, AsyncClient, Response
 
-from aioelect import FencedLock
+from aioelect import FencedLock, blocking
 from support.commands import PATIENCE, Shell
 from support.guides import GUIDES, load_block, read_block
 from support.postgres import execute
@@ -47,6 +48,38 @@ async def test_short_route_answers_409_only_for_a_locked_order(server: Server) -
     async with client, FencedLock(server.url, "order:7"):
         responses = [await client.post(f"/orders/{order}/ship") for order in ("7", "07", "8", "9" * 300)]
     assert [response.status_code for response in responses] == [409, 409, 200, 422]
+
+
+@pytest.mark.parametrize(("annotation", "status"), [("UUID", 409), ("str", 200)])
+async def test_spellings_of_a_uuid_share_a_lock_only_if_it_is_parsed(
+    server: Server, annotation: str, status: int
+) -> None:
+    replacements = {
+        URL: server.url,
+        "name)]": "name, wait=0)]",
+        "from typing": "from uuid import UUID\nfrom typing",
+        "order_id: int": f"order_id: {annotation}",
+    }
+    guide = load_block(PAGE, "ship", replacements)
+    order = "3f2b8c1e-9d4a-4e6f-b7a0-5c1d2e3f4a5b"
+    client = AsyncClient(transport=ASGITransport(guide.app), base_url="http://shop")
+    async with client, FencedLock(server.url, f"order:{order}"):
+        response = await client.post(f"/orders/{order.upper()}/ship")
+    assert response.status_code == status
+
+
+@pytest.mark.full
+async def test_blocking_lock_in_the_route_serves_more_requests_than_threads(server: Server) -> None:
+    app = FastAPI()
+
+    @app.post("/")
+    def increment() -> None:
+        with blocking.FencedLock(server.url, "count"):
+            server.call("SET", "count", int(server.call("GET", "count") or 0) + 1)
+
+    async with AsyncClient(transport=ASGITransport(app), base_url="http://shop") as client:
+        await asyncio.gather(*(client.post("/") for _ in range(80)))
+    assert server.call("GET", "count") == b"80"
 
 
 @pytest.fixture
