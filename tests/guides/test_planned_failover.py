@@ -7,6 +7,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 
 import pytest
 from redis.asyncio import Redis, RedisError, Sentinel
@@ -22,7 +23,8 @@ from support.topologies import NEVER, SentinelGroup
 from support.wait import eventually
 
 PAGE = (GUIDES.parent / "stores/redis.md").read_text()
-(WITH_A_PAUSE,) = re.findall(r"```sh\n(sentinel=.*?)```", PAGE, re.DOTALL)
+(WITH_A_PAUSE,) = re.findall(r"```sh\n(sentinel\(\).*?)```", PAGE, re.DOTALL)
+IMPATIENT = WITH_A_PAUSE.replace("seq 30", "seq 3")  # for failovers that never complete
 ON_A_SENTINEL = "redis-cli -e -h SENTINEL_HOST -p 26379"
 
 
@@ -59,10 +61,10 @@ def client_through(proxies: list[Proxy]) -> Redis:
 async def run_in_shell(commands: str, group: SentinelGroup) -> None:
     commands = commands.replace("-h SENTINEL_HOST -p 26379", f"-p {group.sentinels[0].port}")
     commands = commands.replace("SERVICE", group.name)
-    commands = commands.replace("sleep 10", "true")  # there is no load balancer that has to notice the demotion
+    commands = commands.replace("in 0 2 8;", "in 0;")  # there is no load balancer that has to notice the demotion
     folder = find_program("redis-cli", "redis-6.2").parent
     script = f'PATH="{folder}:$PATH"\n{commands}'
-    await asyncio.to_thread(subprocess.run, ["bash", "-c", script], check=True, timeout=60)
+    await asyncio.to_thread(subprocess.run, ["sh", "-c", script], check=True, timeout=60)
 
 
 async def release_during(commands: str, group: SentinelGroup, proxies: list[Proxy]) -> None:
@@ -165,7 +167,7 @@ async def test_master_stays_if_the_failover_is_refused(
     sentinel.replica.call("CONFIG", "SET", "replica-priority", 0)
     await eventually(lambda: replica_state(sentinel)[b"slave-priority"] == b"0", TIMEOUT)
     with pytest.raises(subprocess.CalledProcessError):
-        await run_in_shell(WITH_A_PAUSE, sentinel)
+        await run_in_shell(IMPATIENT, sentinel)
     assert "NOGOODSLAVE" in "".join(capfd.readouterr())
     assert sentinel.master.info("replication")["role"] == "master"
 
@@ -174,9 +176,32 @@ async def test_master_stays_if_the_failover_is_refused(
 async def test_master_stays_if_the_replica_is_not_promoted(sentinel: SentinelGroup) -> None:
     sentinel.replica.call("ACL", "SETUSER", "default", "-slaveof")  # so the sentinel can't promote it
     with pytest.raises(subprocess.CalledProcessError):
-        await run_in_shell(WITH_A_PAUSE.replace("seq 15", "seq 3"), sentinel)
+        await run_in_shell(IMPATIENT, sentinel)
     await eventually(lambda: "wait-promotion" in sentinel.sentinels[0].log, TIMEOUT)
     assert sentinel.master.info("replication")["role"] == "master"
+
+
+@pytest.mark.usefixtures("proxies")
+async def test_master_is_demoted_if_it_is_replaced_despite_a_refusal(sentinel: SentinelGroup, tmp_path: Path) -> None:
+    """Another failover may be in progress, or the sentinels may take the pause for an outage."""
+    deny_sentinels_the_demotion(sentinel)
+    sentinel.replica.call("ACL", "SETUSER", "default", "-slaveof")  # so the other failover waits for this test
+    sentinel.sentinels[0].call("SENTINEL", "FAILOVER", sentinel.name)
+    output = tmp_path / "output"
+    output.touch()
+    failover = asyncio.create_task(run_in_shell(f"exec > '{output}' 2>&1\n{WITH_A_PAUSE}", sentinel))
+    await eventually(lambda: "INPROG" in output.read_text(), TIMEOUT)
+    sentinel.replica.call("REPLICAOF", "NO", "ONE")
+    await failover
+    assert sentinel.master.info("replication")["role"] == "slave"
+
+
+@pytest.mark.usefixtures("proxies")
+async def test_failover_completes_if_the_configuration_cannot_be_rewritten(sentinel: SentinelGroup) -> None:
+    sentinel.master.call("ACL", "SETUSER", "default", "-config")
+    await run_in_shell(WITH_A_PAUSE, sentinel)
+    assert "replicaof" not in (sentinel.master.folder / "conf").read_text()
+    assert sentinel.master.info("replication")["role"] == "slave"
 
 
 @pytest.mark.parametrize("server_version", ["valkey-9.1"])
