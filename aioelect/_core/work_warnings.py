@@ -13,7 +13,7 @@ def warn_of_cancelled_task(source: object, name: str, function: object) -> None:
         function = function.func
     function_name = getattr(function, "__qualname__", type(function).__qualname__)  # a repr may contain a password
     message = (
-        "%s: the start_soon() task %s was cancelled, but not by aioelect, and the term continues without it. If that "
+        "%s: the start_soon() task %r was cancelled, but not by aioelect, and the term continues without it. If that "
         "is unintended, check that the task itself closes each client or task group that it opens"
     )
     topic = "cancelled task", function_name  # tasks that are cancelled on purpose must not hide another function's
