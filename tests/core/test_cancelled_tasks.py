@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import nullcontext
 from functools import partial
 
 import anyio
@@ -82,7 +82,8 @@ async def test_warnings_are_throttled_for_each_function_across_locks(caplog: pyt
 @virtual_time
 async def test_end_of_the_term_is_not_reported(caplog: pytest.LogCaptureFixture, end: str) -> None:
     faults = Faults(MemoryStore())
-    with suppress(NotHeld):
+    errors = {"loss": "is lost", "shutdown": "was cancelled by"}
+    with pytest.raises(NotHeld, match=errors[end]) if end in errors else nullcontext():
         async with Elector(faults, "a").lead() as term:
             term.start_soon(forever)
             await asyncio.sleep(1)
