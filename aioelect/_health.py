@@ -10,10 +10,10 @@ class Health:
     """The state of an `Elector`, `Partitions` or `Scheduler`.
 
     Attributes:
-        live: False if the process should be restarted. This is the case if the object has stopped after an error, if
-            the store has rejected it ever since it was started, or if work is still running one ttl after it was
-            cancelled. A store outage does not affect this field, since a liveness probe would otherwise restart all
-            instances at once.
+        live: False if the process should be restarted. This is the case if the object's latest `run()` or `running()`
+            has stopped after an error, if the store has rejected the object ever since it was started, or if work is
+            still running one ttl after it was cancelled. A store outage does not affect this field, since a liveness
+            probe would otherwise restart all instances at once.
         ready: True if this instance is doing the work or is able to take it over. Use this field in a readiness probe
             only if your service cannot handle requests without this elector, scheduler or `Partitions` object.
         leading: True while this instance is the leader, holds a partition or runs a job.

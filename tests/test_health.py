@@ -1,4 +1,4 @@
-"""What `health()` reports, and how an elector in the background reports its errors."""
+"""What `health()` reports, and how a service reports the error that has stopped it."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -7,7 +7,18 @@ from functools import partial
 
 import pytest
 
-from aioelect import ConfigurationError, Elector, Health, Partitions, Scheduler, StoreLike, StoreRejected, UsageError
+from aioelect import (
+    ConfigurationError,
+    Elector,
+    Health,
+    LeaseLost,
+    Partitions,
+    Scheduler,
+    StoreLike,
+    StoreRejected,
+    Term,
+    UsageError,
+)
 from aioelect.instrumentation import Event, Listener, RequestFailed
 from aioelect.stores.abc import Hint
 from aioelect.testing import Faults, MemoryStore, pause, virtual_time
@@ -93,6 +104,10 @@ def running(service: Service) -> AbstractAsyncContextManager[Service]:
     return service.running() if isinstance(service, Scheduler) else service.running(forever)
 
 
+async def run(service: Service) -> None:
+    await (service.run() if isinstance(service, Scheduler) else service.run(forever))
+
+
 @pytest.mark.parametrize(("reason", "is_known"), [("unknown", False), ("authentication", True)])
 @pytest.mark.parametrize("kind", SERVICES)
 @virtual_time
@@ -136,7 +151,130 @@ async def test_service_in_the_foreground_raises_a_rejected_start(kind: str) -> N
     store.fail_next(1000, error=StoreRejected("wrong password"))
     service = SERVICES[kind](store)
     with pytest.raises(StoreRejected):
-        await (service.run() if isinstance(service, Scheduler) else service.run(forever))
+        await run(service)
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+async def test_service_is_not_live_after_a_wrong_password_has_ended_its_run(kind: str, server: Server) -> None:
+    service = SERVICES[kind](server.client(username="nobody", password="secret"))
+    task = asyncio.create_task(run(service))
+    await asyncio.wait({task})
+    health = service.health()
+    assert isinstance(task.exception(), StoreRejected)
+    assert not health.live
+    assert str(task.exception()) in health.problems[0]
+
+
+@pytest.mark.parametrize(
+    ("error", "description"),
+    [
+        (ValueError("no such order"), "ValueError: no such order"),
+        (TimeoutError(), "TimeoutError"),
+        (ExceptionGroup("the tasks failed", [KeyError("total")]), "KeyError: 'total'"),
+    ],
+    ids=["with a message", "without a message", "in a group"],
+)
+@virtual_time
+async def test_elector_is_not_live_after_its_work_has_ended_its_run(error: Exception, description: str) -> None:
+    async def fail(term: Term) -> None:
+        raise error
+
+    elector = Elector(MemoryStore(), "a")
+    task = asyncio.create_task(elector.run(fail))
+    await asyncio.sleep(1)
+    assert not elector.health().live
+    assert description in elector.health().problems[0]
+    assert task.exception() is error
+
+
+@virtual_time
+async def test_elector_is_live_after_its_work_has_returned() -> None:
+    elector = Elector(MemoryStore(), "a")
+    assert await elector.run(lambda term: asyncio.sleep(1, "result")) == "result"
+    assert elector.health().live
+
+
+@pytest.mark.parametrize("ending", ["stop", "cancellation"])
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_service_is_live_after_its_run_was_ended_on_purpose(kind: str, ending: str) -> None:
+    service = SERVICES[kind](MemoryStore())
+    task = asyncio.create_task(run(service))
+    await asyncio.sleep(30)
+    assert service.health().leading
+    if ending == "stop":
+        service.stop()
+    else:
+        task.cancel()
+    await asyncio.wait({task})
+    assert service.health().live
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_service_is_live_while_its_run_waits_for_the_store(kind: str) -> None:
+    store = Faults(MemoryStore())
+    store.partition()
+    service = SERVICES[kind](store)
+    task = asyncio.create_task(run(service))
+    await asyncio.sleep(60)
+    assert "the last request to the store failed" in service.health().problems[0]
+    assert service.health().live
+    service.stop()
+    await task
+
+
+async def after_a_failed_run(kind: str) -> Service:
+    """Return a service whose `run()` was rejected, and whose store now works."""
+    store = Faults(MemoryStore())
+    store.fail_next(1000, error=StoreRejected("wrong password"))
+    service = SERVICES[kind](store)
+    with pytest.raises(StoreRejected):
+        await run(service)
+    assert not service.health().live
+    store.heal()
+    return service
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_new_run_forgets_the_error_of_a_failed_run(kind: str) -> None:
+    service = await after_a_failed_run(kind)
+    task = asyncio.create_task(run(service))
+    await asyncio.sleep(30)
+    assert service.health() == Health(live=True, ready=True, leading=True, running=True, problems=())
+    service.stop()
+    await task
+    assert service.health().live
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+@virtual_time
+async def test_start_in_the_background_forgets_the_error_of_a_failed_run(kind: str) -> None:
+    service = await after_a_failed_run(kind)
+    async with running(service):
+        await asyncio.sleep(30)
+        assert service.health() == Health(live=True, ready=True, leading=True, running=True, problems=())
+    assert service.health().live
+
+
+@virtual_time
+async def test_elector_is_live_after_a_second_run_was_refused() -> None:
+    async with Elector(MemoryStore(), "a").running(forever) as elector:
+        with pytest.raises(UsageError, match="already running"):
+            await elector.run(forever)
+        assert elector.health().live
+
+
+@virtual_time
+async def test_elector_is_live_after_a_loss_in_its_block() -> None:
+    store = Faults(MemoryStore())
+    elector = Elector(store, "a")
+    with pytest.raises(LeaseLost):
+        async with elector.lead() as term:
+            await store.lose(term)
+            await forever()
+    assert elector.health().live
 
 
 @pytest.mark.full
