@@ -68,7 +68,7 @@ class LockRequests:
         self._round_trip = elapsed
         match reply:
             case [1, int(token), int(permit), int(uncontended)]:
-                self._note_token(token)
+                self._highest_token = highest_token(self._highest_token, token)
                 self._sightings.pop(claim.owner, None)
                 if uncontended and not claim.announce:
                     self._note_uncontended(claim)
@@ -81,7 +81,7 @@ class LockRequests:
                     self._sightings[claim.owner] = Sighting(holder.token, expiry, max(claim.ttl, pttl / 1000))
                 if (holder.token or 0) > self._highest_token:
                     self.connections.expect_message(self.layout.channel(keys.lock))
-                self._note_token(holder.token)
+                self._highest_token = highest_token(self._highest_token, holder.token)
                 return Held(pttl / 1000, holder.identity)
             case [2] if sighting:
                 return sighting.stand_back(claim)
@@ -134,7 +134,7 @@ class LockRequests:
                 return None
             case [int(pttl), int(server_time), bytes(description), bytes() | None as counter]:
                 holder = parse_holder(description, counter, pttl)
-                self._note_token(holder.token)
+                self._highest_token = highest_token(self._highest_token, holder.token)
                 return dataclasses.replace(holder, since=acquired_at(holder.token, server_time))
         raise unexpected(reply, keys.lock)
 
@@ -204,11 +204,14 @@ class LockRequests:
             self._uncontended.clear()
         self._uncontended.add(claim)
 
-    def _note_token(self, token: int | None) -> None:
-        # Every acquisition asks for a token above `_highest_token`. Ignore a token that is close to overflowing,
-        # because it would otherwise push the tokens of all other locks just as high.
-        if token and self._highest_token < token < 2**52:
-            self._highest_token = token
+
+def highest_token(highest: int, token: int | None) -> int:
+    """Return the highest token that a client has seen, after it has also seen `token`.
+
+    Every acquisition asks for a token above the result. A token that is close to overflowing is ignored, because it
+    would otherwise push the tokens of all other locks just as high.
+    """
+    return token if token and highest < token < 2**52 else highest
 
 
 def _renewal(target: Target, claim: Claim) -> Command:
