@@ -12,6 +12,7 @@ from aioelect.stores._redis.client.connections import Connections
 from aioelect.stores._redis.client.transport import Command
 from aioelect.stores._redis.errors import checked, failed, unexpected
 from aioelect.stores._redis.keys import FENCE_MS, milliseconds
+from aioelect.stores._redis.requests import highest_token
 from aioelect.stores._redis.script_registry import Script, ScriptRegistry
 
 _SCRIPT = Script("redispy")
@@ -61,7 +62,7 @@ class RedisPyStore:
             raise
         match reply:
             case int(token):
-                _highest_tokens[self._connections] = token
+                _highest_tokens[self._connections] = highest_token(_highest_tokens.get(self._connections, 0), token)
                 self._was_granted = True
                 return Granted(token)
             case [int(pttl), int(marked)]:
