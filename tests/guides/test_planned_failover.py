@@ -4,10 +4,9 @@ import asyncio
 import itertools
 import re
 import socket
-import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
+from typing import Any
 
 import pytest
 from redis.asyncio import Redis, RedisError, Sentinel
@@ -16,16 +15,18 @@ from aioelect import Lease
 from aioelect.fencing import RedisGuard
 from aioelect.stores import RedisStore
 from support.guides import GUIDES
-from support.programs import find_program
 from support.proxy import Proxy
 from support.redis_locks import LONG, TIMEOUT, cycle, key
+from support.servers import Server
 from support.topologies import NEVER, SentinelGroup
 from support.wait import eventually
 
 PAGE = (GUIDES.parent / "stores/redis.md").read_text()
-(WITH_A_PAUSE,) = re.findall(r"```sh\n(sentinel\(\).*?)```", PAGE, re.DOTALL)
-IMPATIENT = WITH_A_PAUSE.replace("seq 30", "seq 3")  # for failovers that never complete
-ON_A_SENTINEL = "redis-cli -e -h SENTINEL_HOST -p 26379"
+SECTION = PAGE.partition("### Plan a Sentinel failover")[2].partition("\n#")[0]
+# The commands of each numbered step, including those on its indented lines.
+STEPS = [re.findall("`(.+?)`", step) for step in re.findall(r"^\d\. .+(?:\n .+)*", SECTION, re.MULTILINE)]
+
+Failover = Callable[[SentinelGroup], Coroutine[object, None, None]]
 
 
 @pytest.fixture
@@ -58,16 +59,49 @@ def client_through(proxies: list[Proxy]) -> Redis:
     return client
 
 
-async def run_in_shell(commands: str, group: SentinelGroup) -> None:
-    commands = commands.replace("-h SENTINEL_HOST -p 26379", f"-p {group.sentinels[0].port}")
-    commands = commands.replace("SERVICE", group.name)
-    commands = commands.replace("in 0 2 8;", "in 0;")  # there is no load balancer that has to notice the demotion
-    folder = find_program("redis-cli", "redis-6.2").parent
-    script = f'PATH="{folder}:$PATH"\n{commands}'
-    await asyncio.to_thread(subprocess.run, ["sh", "-c", script], check=True, timeout=60)
+def send(server: Server, command: str) -> Any:
+    return server.call(*command.replace("SERVICE", SentinelGroup.name).split())
 
 
-async def release_during(commands: str, group: SentinelGroup, proxies: list[Proxy]) -> None:
+async def pause_and_demote(group: SentinelGroup) -> None:
+    """Fail over with the commands of steps 1 to 4."""
+    (pause,), (fail_over,), (get_master, get_role), demotion, _ = STEPS
+    sentinel = group.sentinels[0]
+
+    def is_promoted() -> bool:
+        _, port = send(sentinel, get_master)
+        return int(port) == group.replica.port and send(group.replica, get_role)[0] == b"master"
+
+    send(group.master, pause)
+    await asyncio.sleep(1)
+    send(sentinel, fail_over)
+    await eventually(is_promoted, TIMEOUT)
+    for command in demotion:
+        send(group.master, command.replace("HOST PORT", f"127.0.0.1 {group.replica.port}"))
+
+
+async def disconnect_again(group: SentinelGroup) -> None:
+    """Run the commands of step 5."""
+    get_state, disconnect = STEPS[4]
+
+    def names_new_master(sentinel: Server) -> bool:
+        words = send(sentinel, get_state)
+        return int(words[words.index(b"port") + 1]) == group.replica.port
+
+    await eventually(lambda: all(map(names_new_master, group.sentinels)), TIMEOUT)
+    send(group.master, disconnect)
+
+
+async def fail_over_without_a_pause(group: SentinelGroup) -> None:
+    send(group.sentinels[0], "SENTINEL FAILOVER SERVICE")
+
+
+async def fail_over_as_advised_for_valkey(group: SentinelGroup) -> None:
+    (command,) = re.findall("On Valkey 9, use `(.+?)`", SECTION)
+    send(group.sentinels[0], command)
+
+
+async def release_during(fail_over: Failover, group: SentinelGroup, proxies: list[Proxy]) -> None:
     """Fail over, and release a lease before the sentinels report the promotion. Check that another lease is kept."""
 
     def is_promoted() -> bool:
@@ -80,7 +114,7 @@ async def release_during(commands: str, group: SentinelGroup, proxies: list[Prox
         released = await Lease(store, "released", ttl=LONG, wait=TIMEOUT).acquire()
         for proxy in proxies:
             proxy.black_hole()
-        failover = asyncio.create_task(run_in_shell(commands, group))
+        failover = asyncio.create_task(fail_over(group))
         await eventually(is_promoted, TIMEOUT)
         await released.release()
         for proxy in proxies:
@@ -92,14 +126,14 @@ async def release_during(commands: str, group: SentinelGroup, proxies: list[Prox
 
 async def test_release_is_lost_in_a_plain_failover(sentinel: SentinelGroup, proxies: list[Proxy]) -> None:
     sentinel.master.call("ACL", "SETUSER", "default", "-slaveof", "-replicaof", "-client")  # so it is never demoted
-    await release_during(f"{ON_A_SENTINEL} SENTINEL FAILOVER SERVICE", sentinel, proxies)
+    await release_during(fail_over_without_a_pause, sentinel, proxies)
     assert not sentinel.master.call("EXISTS", key("released"))
     assert sentinel.replica.call("EXISTS", key("released"))
 
 
 @pytest.mark.usefixtures("each_version")
 async def test_release_survives_a_failover_after_a_pause(sentinel: SentinelGroup, proxies: list[Proxy]) -> None:
-    await release_during(WITH_A_PAUSE, sentinel, proxies)
+    await release_during(pause_and_demote, sentinel, proxies)
     await eventually(lambda: not sentinel.replica.call("EXISTS", key("released")), TIMEOUT)
 
 
@@ -110,7 +144,7 @@ async def test_old_master_grants_nothing_to_a_store_that_has_missed_the_failover
     await cycle(store, "earlier")
     for proxy in proxies:
         proxy.black_hole()
-    await run_in_shell(WITH_A_PAUSE, sentinel)
+    await pause_and_demote(sentinel)
     acquiring = asyncio.create_task(Lease(store, "late", ttl=LONG, wait=LONG).acquire())
     await eventually(lambda: "errorstat_READONLY" in sentinel.master.info("errorstats"), TIMEOUT)
     for proxy in proxies:
@@ -140,11 +174,13 @@ async def test_no_acknowledged_write_is_lost(sentinel: SentinelGroup) -> None:
         for client in busy, idle, direct, *manager.sentinels:
             stack.push_async_callback(client.aclose, close_connection_pool=True)
         assert await write(busy) and await write(idle)
-        failover = asyncio.create_task(run_in_shell(WITH_A_PAUSE, sentinel))
+        failover = asyncio.create_task(pause_and_demote(sentinel))
         while not failover.done():
             await asyncio.gather(write(busy), write(direct), asyncio.sleep(0.01))
         await failover
         await write(direct)
+        await write(idle)  # the sentinels may still name the old master, which this client keeps on Redis 6.2
+        await disconnect_again(sentinel)
         await eventually(lambda: write(idle), 40)
     assert sentinel.replica.call("EXISTS", *acknowledged) == len(acknowledged)
 
@@ -154,58 +190,13 @@ async def test_old_master_is_left_as_sentinel_would_leave_it(sentinel: SentinelG
     """It has disconnected its clients, is not paused, and would restart as a replica."""
     deny_sentinels_the_demotion(sentinel)
     with socket.create_connection(("127.0.0.1", sentinel.master.port), timeout=TIMEOUT) as client:
-        await run_in_shell(WITH_A_PAUSE, sentinel)
+        await pause_and_demote(sentinel)
         assert client.recv(1) == b""
     sentinel.master.call("PUBLISH", "channel", "a paused server doesn't answer this")
     assert f"replicaof 127.0.0.1 {sentinel.replica.port}" in (sentinel.master.folder / "conf").read_text()
 
 
-@pytest.mark.usefixtures("proxies")
-async def test_master_stays_if_the_failover_is_refused(
-    sentinel: SentinelGroup, capfd: pytest.CaptureFixture[str]
-) -> None:
-    sentinel.replica.call("CONFIG", "SET", "replica-priority", 0)
-    await eventually(lambda: replica_state(sentinel)[b"slave-priority"] == b"0", TIMEOUT)
-    with pytest.raises(subprocess.CalledProcessError):
-        await run_in_shell(IMPATIENT, sentinel)
-    assert "NOGOODSLAVE" in "".join(capfd.readouterr())
-    assert sentinel.master.info("replication")["role"] == "master"
-
-
-@pytest.mark.usefixtures("proxies")
-async def test_master_stays_if_the_replica_is_not_promoted(sentinel: SentinelGroup) -> None:
-    sentinel.replica.call("ACL", "SETUSER", "default", "-slaveof")  # so the sentinel can't promote it
-    with pytest.raises(subprocess.CalledProcessError):
-        await run_in_shell(IMPATIENT, sentinel)
-    await eventually(lambda: "wait-promotion" in sentinel.sentinels[0].log, TIMEOUT)
-    assert sentinel.master.info("replication")["role"] == "master"
-
-
-@pytest.mark.usefixtures("proxies")
-async def test_master_is_demoted_if_it_is_replaced_despite_a_refusal(sentinel: SentinelGroup, tmp_path: Path) -> None:
-    """Another failover may be in progress, or the sentinels may take the pause for an outage."""
-    deny_sentinels_the_demotion(sentinel)
-    sentinel.replica.call("ACL", "SETUSER", "default", "-slaveof")  # so the other failover waits for this test
-    sentinel.sentinels[0].call("SENTINEL", "FAILOVER", sentinel.name)
-    output = tmp_path / "output"
-    output.touch()
-    failover = asyncio.create_task(run_in_shell(f"exec > '{output}' 2>&1\n{WITH_A_PAUSE}", sentinel))
-    await eventually(lambda: "INPROG" in output.read_text(), TIMEOUT)
-    sentinel.replica.call("REPLICAOF", "NO", "ONE")
-    await failover
-    assert sentinel.master.info("replication")["role"] == "slave"
-
-
-@pytest.mark.usefixtures("proxies")
-async def test_failover_completes_if_the_configuration_cannot_be_rewritten(sentinel: SentinelGroup) -> None:
-    sentinel.master.call("ACL", "SETUSER", "default", "-config")
-    await run_in_shell(WITH_A_PAUSE, sentinel)
-    assert "replicaof" not in (sentinel.master.folder / "conf").read_text()
-    assert sentinel.master.info("replication")["role"] == "slave"
-
-
 @pytest.mark.parametrize("server_version", ["valkey-9.1"])
 async def test_release_survives_a_coordinated_failover(sentinel: SentinelGroup, proxies: list[Proxy]) -> None:
-    (printed,) = re.findall("`(SENTINEL FAILOVER [^`]+)`", PAGE)
-    await release_during(f"{ON_A_SENTINEL} {printed}", sentinel, proxies)
+    await release_during(fail_over_as_advised_for_valkey, sentinel, proxies)
     await eventually(lambda: not sentinel.replica.call("EXISTS", key("released")), TIMEOUT)
