@@ -1,15 +1,18 @@
 """The jobs of docs/guides/scheduler.md and docs/guides/other-schedulers.md."""
 
 import asyncio
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 
 import pytest
 from redis.asyncio import Redis
 
-from aioelect import Elector
+from aioelect import Elector, Run, Scheduler
+from aioelect.testing import MemoryStore
 from support.commands import PATIENCE
 from support.guides import load_block
 from support.servers import Server
+from support.shop import from_midnight
 from support.wait import eventually
 
 
@@ -29,6 +32,34 @@ async def test_repeated_run_overwrites_only_its_own_count(server: Server) -> Non
             await eventually(lambda: server.call("GET", key) == b"%d" % count, PATIENCE)  # noqa: B023
     assert len(server.call("KEYS", "customer-count:*")) == 2
     assert server.call("GET", f"customer-count:{second.timestamp()}") == b"2"
+
+
+@pytest.mark.parametrize("instances", [1, 2])
+@pytest.mark.parametrize("missed", ["skip", "catch_up"])
+@from_midnight
+async def test_returning_tenant_gets_no_report_for_its_absence(missed: str, instances: int) -> None:
+    guide = load_block("scheduler.md", "remove_report", {"jitter=60": f"jitter=60, missed={missed!r}"})
+    minutes: dict[str, list[int]] = {"returns": [], "stays": []}
+
+    async def send_report(tenant: str, run: Run) -> None:
+        minutes[tenant].append(run.due.minute)
+
+    vars(guide)["send_report"] = send_report
+    store = MemoryStore()
+    schedulers = [Scheduler(store, "shop") for _ in range(instances)]
+    async with AsyncExitStack() as stack:
+        for scheduler in schedulers:
+            await stack.enter_async_context(scheduler.running())
+            for tenant in minutes:
+                guide.schedule_report(scheduler, tenant, "*/5 * * * *")
+        await asyncio.sleep(7 * 60)
+        for scheduler in schedulers:
+            await guide.remove_report(scheduler, "returns")
+        await asyncio.sleep(15 * 60)
+        for scheduler in schedulers:
+            guide.schedule_report(scheduler, "returns", "*/5 * * * *")
+        await asyncio.sleep(5 * 60)
+    assert minutes == {"returns": [5, 25], "stays": [5, 10, 15, 20, 25]}
 
 
 FAST_APSCHEDULER = {"seconds=1": "seconds=0.05", "asyncio.run(main())": ""}
