@@ -1,4 +1,4 @@
-"""With the timeouts of docs/guides/fencing.md, a query to a vanished server doesn't keep its lock."""
+"""The driver settings of docs/guides/fencing.md, when the server vanishes or ends its connections."""
 
 import asyncio
 import traceback
@@ -14,10 +14,10 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import sessionmaker
 
 from aioelect import FencedLock, blocking
-from aioelect.fencing import fence_table_sql
+from aioelect.fencing import PostgresGuard, fence_table_sql
 from support.guides import read_block
 from support.pgbouncer import via
-from support.postgres import Postgres, execute
+from support.postgres import Postgres, end_sessions, execute
 from support.proxy import Proxy, can_drop_packets
 from support.servers import Server
 from support.wait import eventually
@@ -130,3 +130,44 @@ async def test_pool_of_asyncpg_does_not_stay_on_the_old_primary(make_postgres: C
         address.upstream = new
         await pool.execute("CREATE TABLE stock AS SELECT 5")
     assert execute(new.url, "TABLE stock") == [(5,)]
+
+
+@pytest.fixture
+def one_old_row(postgres: str) -> dict[str, str]:
+    """Create a fence table with an old and a recent row, and return the replacement for the guide's address."""
+    execute(postgres, fence_table_sql())
+    execute(postgres, "INSERT INTO aioelect_fence VALUES ('old', 1, now() - interval '8 days'), ('recent', 1, now())")
+    return {"://localhost/app": postgres.removeprefix("postgresql")}
+
+
+async def test_psycopg_pool_prunes_after_the_server_has_ended_its_connections(
+    one_old_row: dict[str, str], postgres: str
+) -> None:
+    async with load_settings("tcp_user_timeout", one_old_row).pool as pool:
+        await pool.wait()
+        end_sessions(postgres)
+        assert await PostgresGuard(pool).prune() == 1
+        assert execute(postgres, "SELECT resource FROM aioelect_fence") == [("recent",)]
+
+
+def test_psycopg_engine_prunes_after_the_server_has_ended_its_connections(
+    one_old_row: dict[str, str], postgres: str
+) -> None:
+    engine = load_settings("tcp_user_timeout", one_old_row).engine
+    engine.connect().close()
+    end_sessions(postgres)
+    assert blocking.PostgresGuard(sessionmaker(engine)).prune() == 1
+    assert execute(postgres, "SELECT resource FROM aioelect_fence") == [("recent",)]
+    engine.dispose()
+
+
+async def test_asyncpg_engine_prunes_after_the_server_has_ended_its_connections(
+    one_old_row: dict[str, str], postgres: str
+) -> None:
+    engine = load_settings('"command_timeout"', one_old_row).engine
+    connection = await engine.connect()
+    await connection.close()
+    await asyncio.to_thread(end_sessions, postgres)
+    assert await PostgresGuard(engine).prune() == 1
+    assert execute(postgres, "SELECT resource FROM aioelect_fence") == [("recent",)]
+    await engine.dispose()

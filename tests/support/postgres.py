@@ -19,6 +19,7 @@ import trustme
 from support.processes import in_environment, spawn
 from support.programs import find_program
 from support.servers import ServerFailed, free_port
+from support.wait import eventually_sync
 
 
 class Postgres:
@@ -180,6 +181,15 @@ def sessions(url: str) -> list[int]:
         " ORDER BY backend_start",
     )
     return [pid for (pid,) in rows]
+
+
+def end_sessions(url: str) -> None:
+    """End all sessions in a database, as a restart of the server does. Fail if there are none."""
+    pids = sessions(url)
+    assert pids
+    for pid in pids:
+        execute(url, "SELECT pg_terminate_backend(%s)", pid)
+    eventually_sync(lambda: set(pids).isdisjoint(sessions(url)), 30)
 
 
 @contextmanager
